@@ -155,8 +155,9 @@ impl Handler<Event> for Ping {
     }
 
     fn on_event(&mut self, event: &Event, sequence: Sequence, _: bool) -> HandlerResult {
-        self.times.push(self.sent.elapsed().as_nanos() as u64);
+        // A round includes reading the answer, whose cache line comes from the other core.
         event.check(sequence);
+        self.times.push(self.sent.elapsed().as_nanos() as u64);
         if event.number + 1 < self.rounds {
             self.send(event.number + 1);
         } else {
