@@ -44,6 +44,16 @@ pub enum Error {
         /// The first event that is missing.
         next: disruptor_engine::Sequence,
     },
+    /// A consumer's saved state is too large for the log.
+    #[error(
+        "the state of consumer `{consumer}` isn't copied: it has {bytes} bytes; set `keep` to at least four times that"
+    )]
+    State {
+        /// The consumer's name.
+        consumer: String,
+        /// The size of its state.
+        bytes: u64,
+    },
     /// The node doesn't lead after this time.
     #[error("this node doesn't lead after {limit:?}: {reason}")]
     Promotion {

@@ -33,6 +33,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Timers {
     path: PathBuf,
     pending: Mutex<Pending>,
+    saving: Mutex<()>,
     /// Wakes the thread of the timers. It isn't woken by each commit, which would take as long as publishing.
     changed: event_listener::Event,
 }
@@ -82,7 +83,12 @@ impl Timers {
             }
             pending.file_has_timers = !pending.set.is_empty();
         }
-        Ok(Self { path, pending: Mutex::new(pending), changed: event_listener::Event::new() })
+        Ok(Self {
+            path,
+            pending: Mutex::new(pending),
+            saving: Mutex::new(()),
+            changed: event_listener::Event::new(),
+        })
     }
 
     /// Returns the first sequence that the file doesn't cover. Pass events from there on to
@@ -135,6 +141,12 @@ impl Timers {
         }
     }
 
+    /// Returns the timers that events below this sequence have set, and that haven't fired.
+    pub(crate) fn before(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
+        let pending = lock(&self.pending);
+        pending.set.range(..first).map(|(sequence, (_, stored))| (*sequence, stored.to_vec())).collect()
+    }
+
     /// Drops the new timers from this sequence on, which were lost before they were on the disk.
     pub(crate) fn forget_from(&self, next: Sequence) {
         lock(&self.pending).new.retain(|(sequence, ..)| *sequence < next);
@@ -160,7 +172,8 @@ impl Timers {
     }
 
     /// Writes the file again.
-    fn save(&self) -> Result<(), Error> {
+    pub(crate) fn save(&self) -> Result<(), Error> {
+        let _one_at_a_time = lock(&self.saving);
         let (committed, has_timers, bytes) = {
             let pending = lock(&self.pending);
             let mut bytes = pending.committed.to_le_bytes().to_vec();

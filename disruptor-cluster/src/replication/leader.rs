@@ -6,15 +6,18 @@ use std::time::Duration;
 use async_nats::Subscriber;
 use async_nats::jetstream::context::PublishError;
 use async_nats::jetstream::publish::PublishAck;
+use bytes::Bytes;
 use disruptor_engine::replica::{Batch, Source};
 use disruptor_engine::{Sequence, Stream};
 use futures_util::StreamExt;
 use tokio::time::Instant;
 
+use super::backlog::Backlog;
 use super::log::{Answer, Entry, Log};
 use super::node::{Next, Node, PAUSE};
 use super::place::Place;
-use super::record::{ConsumerProgress, Record};
+use super::record::{Encoder, Leader, Record};
+use super::snapshot::{Downloads, Snapshot};
 use super::talk::{self, Ask, Beat};
 use super::{Command, Role};
 use crate::Error;
@@ -22,22 +25,19 @@ use crate::Error;
 /// The bytes of events in a record. Larger ones gain no speed.
 const RECORD: usize = 256 << 10;
 
-/// The bytes of events that can be on their way to the log. With the next two limits, this bounds the memory.
+/// The bytes that can be on their way to the log. With the next two limits, this bounds the memory.
 const ON_THEIR_WAY: usize = 16 << 20;
 
 /// The records that can be on their way.
 const FLIGHTS: usize = 64;
 
-/// With so many records on their way, a small one waits for an answer, so that more events join it. NATS servers
-/// and standbys take nearly as long for a small record as for a large one.
+/// With so many records of events on their way, a small one waits for an answer, so that more events join it.
+/// NATS servers and standbys take nearly as long for a small record as for a large one.
 const EAGER: usize = 2;
 
 /// The events that can wait for the log under [`Quorum`](super::Consistency::Quorum). Then publishers wait,
 /// too.
 const HELD: u32 = 1 << 17;
-
-/// The bytes of outcomes in a record.
-const OUTCOMES: usize = 64 << 10;
 
 /// The shortest time between two signs, which standbys get as soon as there is something to copy.
 const SHORTEST: Duration = Duration::from_millis(10);
@@ -59,7 +59,10 @@ struct Flight {
 enum Content {
     /// Events up to before this one.
     Events(Sequence),
-    Progress(Vec<ConsumerProgress>),
+    /// A record of the backlog.
+    Consumers(Record),
+    /// The first record of a new epoch.
+    Epoch(Record),
     Handover,
 }
 
@@ -69,13 +72,15 @@ struct Leading<'a> {
     log: &'a Log,
     source: &'a mut Source,
     place: &'a mut Place,
-    epoch: u64,
     flights: VecDeque<Flight>,
     bytes: usize,
     /// The number of the last record that was sent.
     sent: u64,
-    /// Progress that was lost on its way.
-    unsent: Vec<ConsumerProgress>,
+    backlog: Backlog,
+    downloads: Downloads,
+    encoder: Encoder,
+    /// The pause before the next epoch. It grows while no events arrive.
+    pause: Duration,
     /// Whether a record was refused or not answered, so that the log must be read.
     is_lost: bool,
     /// Set when this node hands over: the next leader, if one was named, and the deadline for the last
@@ -83,7 +88,7 @@ struct Leading<'a> {
     end: Option<(Option<String>, Instant)>,
     /// Whether the stream is closed and was read to its end.
     has_all: bool,
-    /// When the place was stored, and its last record.
+    /// When the place was stored, and the bytes that were sent since.
     stored: (Instant, u64),
     /// When standbys got the last sign, and the number of the record that it named.
     beaten: (Instant, u64),
@@ -116,15 +121,17 @@ impl Node {
         });
         let mut leading = Leading {
             sent: place.log,
+            is_lost: place.is_interrupted,
             node: self,
             log,
             source,
             place,
-            epoch: leader.epoch,
             flights: VecDeque::new(),
             bytes: 0,
-            unsent: Vec::new(),
-            is_lost: false,
+            backlog: Backlog::default(),
+            downloads: Downloads::default(),
+            encoder: Encoder::default(),
+            pause: SHORTEST,
             end: None,
             has_all: false,
             stored: (Instant::now(), 0),
@@ -147,8 +154,8 @@ impl Leading<'_> {
         loop {
             if self.is_lost {
                 match self.read_back().await {
-                    // Until the servers have elected one to lead the log, they refuse everything at once.
-                    Ok(false) => tokio::time::sleep(SHORTEST).await,
+                    Ok(false) => self.begin_epoch().await,
+                    Ok(true) if self.end.is_some() => return Ok(self.after_end()),
                     Ok(true) => return Ok(Next::Open),
                     Err(error @ (Error::Nats { .. } | Error::Log)) => {
                         self.node.tell(|status| status.problem = Some(error.to_string()));
@@ -158,11 +165,11 @@ impl Leading<'_> {
                 }
             }
             if let Some((to, until)) = &self.end {
-                let has_arrived = self.has_all && self.flights.is_empty() && !self.is_lost;
+                let has_arrived =
+                    self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
                 if has_arrived {
-                    let to = to.clone();
-                    self.send(&Record::Handover { to }, 0, Content::Handover).await?;
-                    self.has_all = false;
+                    let message = self.encoder.record(&Record::Handover { to: to.clone() });
+                    self.send(message, Content::Handover).await;
                 } else if Instant::now() >= *until {
                     return Ok(self.after_end());
                 }
@@ -182,12 +189,18 @@ impl Leading<'_> {
                 let _ = tokio::time::timeout(interval, keep_away).await;
                 continue;
             }
+            // One in each turn, so that events go on beside a large state.
+            if !looks
+                && self.has_room()
+                && let Some(record) = self.backlog.take(self.source.next_sequence())
+            {
+                let message = self.encoder.record(&record);
+                self.send(message, Content::Consumers(record)).await;
+            }
             let may_send = !looks
-                && !self.is_lost
+                && self.has_room()
                 && !self.has_all
-                && self.bytes < ON_THEIR_WAY
-                && self.flights.len() < FLIGHTS
-                && (self.flights.len() < EAGER || self.has_large_record());
+                && (self.event_flights() < EAGER || self.has_large_record());
             let pause = if self.beaten.1 == self.place.log { interval } else { SHORTEST };
             tokio::select! {
                 answer = first_answer(&mut self.flights), if !self.is_lost => {
@@ -198,13 +211,18 @@ impl Leading<'_> {
                     }
                 }
                 more = self.source.wait(), if may_send => {
-                    if more? { self.send_events().await?; } else { self.has_all = true; }
+                    if more? {
+                        self.send_events().await?;
+                    } else {
+                        self.has_all = true;
+                        self.gather()?;
+                    }
                 }
                 () = tokio::time::sleep_until(self.beaten.0 + pause) => self.tick().await?,
                 beat = beats.next() => {
                     // Without events to write, nothing else would show that another node leads.
                     let beat: Option<Beat> = beat.as_ref().and_then(talk::decode);
-                    self.is_lost |= beat.is_some_and(|beat| beat.epoch > self.epoch);
+                    self.is_lost |= beat.is_some_and(|beat| beat.epoch > self.place.epoch());
                 }
                 ask = asks.next() => self.answer(ask, &mut asks, stream).await?,
                 command = self.node.commands.recv() => match command {
@@ -232,13 +250,33 @@ impl Leading<'_> {
         }
     }
 
+    /// Whether another record may be sent now. None may before its epoch has begun, or after a handover.
+    fn has_room(&self) -> bool {
+        let last = self.flights.back().map(|flight| &flight.content);
+        !self.is_lost
+            && self.bytes < ON_THEIR_WAY
+            && self.flights.len() < FLIGHTS
+            && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
+    }
+
+    /// Returns the bytes that a record should have at most.
+    fn record_size(&self) -> usize {
+        RECORD.min(self.node.cluster.client().max_payload() / 2)
+    }
+
     async fn send_events(&mut self) -> Result<(), Error> {
-        self.source.read(&mut self.batch, RECORD.min(self.node.cluster.client().max_payload() / 2))?;
+        let size = self.record_size();
+        self.source.read(&mut self.batch, size)?;
         if self.batch.ends().is_empty() {
             return Ok(());
         }
-        let (size, end) = (self.batch.size(), self.batch.end());
-        self.send(&Record::events(&self.batch), size, Content::Events(end)).await
+        let message = self.encoder.events(&self.batch);
+        self.send(message, Content::Events(self.batch.end())).await;
+        Ok(())
+    }
+
+    fn event_flights(&self) -> usize {
+        self.flights.iter().filter(|flight| matches!(flight.content, Content::Events(_))).count()
     }
 
     /// Whether the next record is at least half full, if its events are as large as those of the last one.
@@ -248,110 +286,122 @@ impl Leading<'_> {
         waiting.saturating_mul(size / events) >= RECORD / 2
     }
 
-    async fn send(&mut self, record: &Record, bytes: usize, content: Content) -> Result<(), Error> {
-        match self.log.append(record.encode(), self.epoch, self.sent).await {
+    async fn send(&mut self, message: Bytes, content: Content) {
+        let bytes = message.len();
+        let epoch = self.place.epoch() + u64::from(matches!(content, Content::Epoch(_)));
+        match self.log.append(message, epoch, self.sent).await {
             Ok(answer) => {
                 self.sent += 1;
                 self.bytes += bytes;
+                self.stored.1 += bytes as u64;
                 self.flights.push_back(Flight { answer, number: self.sent, bytes, content });
             }
-            Err(_) => {
-                if let Content::Progress(consumers) = content {
-                    self.unsent.extend(consumers);
+            Err(error) => {
+                if let Content::Consumers(record) = content {
+                    self.backlog.put_back(record);
                 }
-                self.is_lost = true;
+                self.lose(&error);
             }
         }
-        Ok(())
+    }
+
+    fn lose(&mut self, error: &Error) {
+        self.is_lost = true;
+        self.node.tell(|status| status.problem = Some(error.to_string()));
     }
 
     /// Takes the answer to the first record on its way. Returns whether this node has handed over.
     fn arrive(&mut self, answer: Result<PublishAck, PublishError>) -> Result<bool, Error> {
-        let number = self.flights.front().map(|flight| flight.number);
-        if !answer.is_ok_and(|accepted| Some(accepted.sequence) == number) {
-            self.is_lost = true;
+        match answer {
+            Ok(accepted) => self.is_lost = accepted.sequence != self.place.log + 1,
+            Err(error) => self.lose(&Error::nats("write to the log", error)),
+        }
+        if self.is_lost {
             return Ok(false);
         }
         let flight = self.flights.pop_front().expect("it was answered");
         self.bytes -= flight.bytes;
-        if matches!(flight.content, Content::Handover) {
-            // This node reads that record again, and then knows that it isn't to lead.
-            return Ok(true);
-        }
-        self.place.log = flight.number;
         match flight.content {
             Content::Events(end) => {
-                self.place.next = end;
+                (self.place.log, self.place.next, self.pause) = (flight.number, end, SHORTEST);
                 self.source.confirm(end)?;
             }
-            Content::Progress(_) | Content::Handover => {}
+            Content::Consumers(record) | Content::Epoch(record) => self.place.pass(&record),
+            // This node reads that record again, and then knows that it isn't to lead.
+            Content::Handover => return Ok(true),
         }
         Ok(false)
     }
 
-    /// Reads what the log has of the records on their way, and sends the others again. Returns whether
-    /// another node leads.
+    /// Reads what the log has of the records on their way, and prepares to send the others again. Returns
+    /// whether this node no longer leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
         loop {
             match self.log.get_surely(self.place.log + 1).await? {
                 Entry::Next => break,
-                Entry::Record(Record::Leader(leader), _) if leader.epoch != self.epoch => return Ok(true),
-                // A former leader sent it, and it came late.
-                Entry::Record(_, Some(epoch)) if epoch < self.epoch => self.place.log += 1,
-                Entry::Record(record, _) => {
-                    if matches!(record, Record::Handover { .. }) {
-                        return Ok(true);
-                    }
-                    self.place.log += 1;
-                    if let Record::Events { first, lengths, .. } = &record {
-                        // A record that was sent twice can begin with events that are there.
-                        self.place.next = self.place.next.max(first + lengths.len() as Sequence);
-                        self.source.confirm(self.place.next)?;
-                    }
-                    if let Some(flight) = self.flights.front()
-                        && flight.number == self.place.log
-                    {
-                        self.flights.pop_front();
-                    }
+                Entry::Record(record, epoch) if !self.place.counts(&record, epoch) => self.place.skip(),
+                Entry::Record(Record::Leader(leader), _) if leader.instance != self.place.instance => {
+                    return Ok(true);
                 }
-                // So much was written since that another node must lead.
-                Entry::Removed { .. } => return Ok(true),
+                // If the record is removed, so much was written since that another node must lead.
+                Entry::Record(Record::Handover { .. }, _) | Entry::Removed => return Ok(true),
+                Entry::Record(record, _) => {
+                    self.place.pass(&record);
+                    self.source.confirm(self.place.next)?;
+                    self.flights.retain(|flight| flight.number != self.place.log);
+                }
             }
         }
-        for flight in self.flights.drain(..) {
-            if let Content::Progress(consumers) = flight.content {
-                self.unsent.extend(consumers);
+        for flight in self.flights.drain(..).rev() {
+            if let Content::Consumers(record) = flight.content {
+                self.backlog.put_back(record);
             }
         }
         (self.bytes, self.sent, self.is_lost, self.has_all) = (0, self.place.log, false, false);
         self.source.seek(self.place.next);
-        self.node.tell(|status| status.problem = None);
         Ok(false)
+    }
+
+    /// Begins a new epoch, so that lost records don't count if they still arrive.
+    async fn begin_epoch(&mut self) {
+        // Until the servers have elected one to lead the log, they refuse everything at once.
+        tokio::time::sleep(self.pause).await;
+        self.pause = (self.pause * 2).min(self.node.cluster.settings().lease / 10);
+        let last = self.place.leader.clone().expect("the log names this node");
+        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });
+        let message = self.encoder.record(&record);
+        self.send(message, Content::Epoch(record)).await;
+    }
+
+    /// Adds what consumers have done and saved to the backlog.
+    fn gather(&mut self) -> Result<(), Error> {
+        let size = self.record_size();
+        self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
     }
 
     async fn beat(&mut self, log: u64) {
         self.beaten = (Instant::now(), log);
-        self.node.talk.beat(Beat { epoch: self.epoch, log, next: self.place.next }).await;
+        self.node.talk.beat(Beat { epoch: self.place.epoch(), log, next: self.place.next }).await;
     }
 
-    /// Gives a sign, and sends what consumers have done.
+    /// Gives a sign, and gathers what consumers have done.
     async fn tick(&mut self) -> Result<(), Error> {
         self.beat(self.place.log).await;
-        let next = self.place.next;
-        self.node.tell(|status| status.next = next);
-        if !self.is_lost && self.flights.len() < FLIGHTS {
-            // Positions must not be ahead of the events in the log.
-            let consumers = self.source.progress(self.source.next_sequence(), OUTCOMES);
-            let mut consumers: Vec<ConsumerProgress> = consumers.into_iter().map(Into::into).collect();
-            if !self.unsent.is_empty() {
-                consumers.splice(..0, self.unsent.drain(..));
-            }
-            if !consumers.is_empty() {
-                self.send(&Record::Progress(consumers.clone()), 0, Content::Progress(consumers)).await?;
-            }
+        // While records wait, later states and positions replace each other, which bounds the memory.
+        if self.backlog.is_empty() && !self.has_all {
+            self.gather()?;
         }
-        if self.stored.0.elapsed() >= INTERVAL && self.stored.1 != self.place.log {
-            self.stored = (Instant::now(), self.place.log);
+        self.downloads.forget_old();
+        self.node.tell(|status| {
+            (status.next, status.epoch) = (self.place.next, self.place.epoch());
+            if self.has_room() {
+                status.problem = self.backlog.problem().map(|problem| problem.to_string());
+            }
+        });
+        // After a crash, the log must still have the records since the stored place.
+        let (time, bytes) = self.stored;
+        if time.elapsed() >= INTERVAL && bytes > 0 || bytes > self.node.cluster.settings().keep / 4 {
+            self.stored = (Instant::now(), self.bytes as u64);
             self.place.write(self.node.directory())?;
         }
         Ok(())
@@ -368,26 +418,30 @@ impl Leading<'_> {
             *asks = self.node.talk.hear_asks().await?;
             return Ok(());
         };
-        let record = match talk::decode(&message) {
+        let size = self.record_size();
+        let answer = match talk::decode(&message) {
             Some(Ask::Events { from }) => {
                 let mut batch = Batch::default();
-                self.source.read_from(from, &mut batch, RECORD)?;
-                Record::events(&batch)
+                // Only events that are in the log: another node may lead already.
+                self.source.read_from(from..self.place.next, &mut batch, size)?;
+                Some(self.encoder.events(&batch))
             }
-            Some(Ask::Progress) => {
-                Record::Progress(self.source.all_progress().into_iter().map(Into::into).collect())
+            Some(Ask::Snapshot) => {
+                let id = self.downloads.add(&Snapshot::take(self.source, self.place)?);
+                self.downloads.part(id, 0, size).map(Bytes::from)
             }
+            Some(Ask::SnapshotPart { id, offset }) => self.downloads.part(id, offset, size).map(Bytes::from),
             Some(Ask::Handover { to }) => {
                 if to != self.node.cluster.settings().node {
                     let limit = self.node.cluster.settings().lease * 4;
                     self.begin_end(Some(to), limit, stream);
                 }
-                return Ok(());
+                None
             }
-            None => return Ok(()),
+            Some(Ask::Progress) | None => None,
         };
-        if let Some(to) = message.reply {
-            self.node.talk.answer(to, &record).await;
+        if let Some((to, answer)) = message.reply.zip(answer) {
+            self.node.talk.answer(to, answer).await;
         }
         Ok(())
     }

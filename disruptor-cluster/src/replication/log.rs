@@ -4,8 +4,9 @@
 //! node has written since. So a former leader can't write, however long it was away.
 //!
 //! It may have sent several records, though, and the new leader's first record takes the number of only one
-//! of them: the next one would fit again. So each record also names the epoch of its leader, and readers skip
-//! one whose epoch is over.
+//! of them: the next one would fit again. So each record also names the epoch of its leader, and
+//! [`Place::counts`](super::place::Place::counts) tells readers which ones to skip. For the same reason, a
+//! leader sends only one record for each number in an epoch.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -35,6 +36,12 @@ const SHORT_PATIENCE: Duration = Duration::from_millis(500);
 /// The time since a server was heard of after which it may be lost. Servers give a sign every second.
 const SILENT: Duration = Duration::from_secs(2);
 
+/// The pause before a server is asked again for a record that it should have.
+const SHORT: Duration = Duration::from_millis(5);
+
+/// How often to ask any server for a record before the one that leads the log, whose answer costs more.
+const MISSES: u32 = 10;
+
 /// The answer to a record that was sent.
 pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<PublishAck, PublishError>> + Send>>;
 
@@ -54,8 +61,8 @@ pub(crate) enum Entry {
     Record(Record, Option<u64>),
     /// It hasn't come yet.
     Next,
-    /// Retention has removed it. The first one that is left has this number.
-    Removed { first: u64 },
+    /// Retention has removed it.
+    Removed,
 }
 
 impl Log {
@@ -75,6 +82,13 @@ impl Log {
             ..Config::default()
         };
         let stream = match context.get_stream(&config.name).await {
+            // Only upwards, so that nodes with different settings don't take turns at removing records.
+            Ok(stream) if (0..config.max_bytes).contains(&stream.cached_info().config.max_bytes) => {
+                let larger = Config { max_bytes: config.max_bytes, ..stream.cached_info().config.clone() };
+                let enlarged = context.update_stream(larger).await;
+                enlarged.map_err(|error| Error::nats("enlarge the log to `keep`", error))?;
+                stream
+            }
             Ok(stream) => stream,
             Err(_) => context
                 .get_or_create_stream(config)
@@ -101,24 +115,30 @@ impl Log {
         }))
     }
 
-    /// Returns the record with this number.
+    /// Returns the record with this number, which is known to be written.
     pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
-        match self.ask("read the log", SHORT_PATIENCE, self.stream.direct_get(number)).await? {
-            Ok(message) => read(&message),
-            Err(error) if matches!(error.kind(), DirectGetErrorKind::NotFound) => Ok(Entry::Next),
-            Err(error) => Err(Error::nats("read the log", error)),
+        for _ in 0..MISSES {
+            match self.ask("read the log", SHORT_PATIENCE, self.stream.direct_get(number)).await {
+                Ok(Ok(message)) => return read(&message),
+                // That server may be behind.
+                Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
+                    tokio::time::sleep(SHORT).await;
+                }
+                _ => break,
+            }
         }
+        self.get_surely(number).await
     }
 
-    /// Returns the record with this number as the server that leads the log has it, where [`get`](Self::get)
-    /// may ask one that is behind. The record before it must have been there.
+    /// Returns the record with this number as the server that leads the log has it. The record before it
+    /// must have been there.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?;
         if state.last_sequence + 1 < number {
             return Err(Error::Log);
         }
         if number < state.first_sequence {
-            return Ok(Entry::Removed { first: state.first_sequence });
+            return Ok(Entry::Removed);
         }
         if number > state.last_sequence {
             return Ok(Entry::Next);
@@ -148,6 +168,11 @@ impl Log {
     /// Returns the name of the server that leads the log, in a cluster of servers.
     pub(crate) async fn leader(&self) -> Result<Option<String>, Error> {
         Ok(self.info().await?.cluster.and_then(|cluster| cluster.leader))
+    }
+
+    /// Returns the number of the last record.
+    pub(crate) async fn last(&self) -> Result<u64, Error> {
+        Ok(self.state().await?.last_sequence)
     }
 
     async fn state(&self) -> Result<stream::State, Error> {

@@ -5,14 +5,20 @@
 //! | `log`, `record` | the replicated log in JetStream, and its format |
 //! | `node` | opens the stream, follows, leads, and begins again when another node leads |
 //! | `standby`, `leader` | the two roles |
+//! | `copy` | writes what a standby reads into its stream |
+//! | `backlog` | what consumers have done and saved, until the leader sends it |
+//! | `snapshot` | what a copy needs to begin in the middle of the log |
 //! | `place` | what a node still knows after a restart |
 //! | `talk` | what nodes tell each other beside the log |
 
+mod backlog;
+mod copy;
 mod leader;
 mod log;
 mod node;
 mod place;
 mod record;
+mod snapshot;
 mod standby;
 mod talk;
 
@@ -78,7 +84,7 @@ pub struct Status {
     pub leader: Option<String>,
     /// The address at which clients reach it.
     pub url: Option<String>,
-    /// The number of the present leader, which rises with each.
+    /// It rises with each leader, and when a leader has to send records again.
     pub epoch: u64,
     /// The sequence after the last event that has a copy, for a leader, or that this copy has.
     pub next: Sequence,

@@ -99,11 +99,10 @@ impl Node {
     pub(super) async fn run(mut self) {
         let mut next = Next::Open;
         while next != Next::Stop {
-            match self.serve(next).await {
+            match self.serve(&mut next).await {
                 Ok(then) => next = then,
                 Err(error) => {
                     self.tell(|status| status.problem = Some(error.to_string()));
-                    next = if matches!(next, Next::Lead) { Next::Open } else { next };
                     if let Ok(None | Some(Command::Stop(_))) =
                         tokio::time::timeout(PAUSE, self.commands.recv()).await
                     {
@@ -115,10 +114,10 @@ impl Node {
     }
 
     /// Opens the stream, and uses it until its files must be changed.
-    async fn serve(&mut self, first: Next) -> Result<Next, Error> {
+    async fn serve(&mut self, first: &mut Next) -> Result<Next, Error> {
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
         self.forget_other_log()?;
-        match first {
+        match *first {
             Next::Cut(to) => match replica::cut(&self.directory, &self.options, to) {
                 // Retention has removed everything that could stay.
                 Err(ConsumeError::Gone { .. }) => self.begin_anew(to)?,
@@ -127,6 +126,8 @@ impl Node {
             Next::Anew(from) => self.begin_anew(from)?,
             Next::Open | Next::Lead | Next::Stop => {}
         }
+        // A later error must not cut the stream again.
+        *first = Next::Open;
         let stream = self.open()?;
         let mut source = Source::new(&stream, REPLICATE)?;
         self.host.follow(stream.clone());

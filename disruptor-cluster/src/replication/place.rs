@@ -7,7 +7,7 @@ use std::path::Path;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-use super::record::Leader;
+use super::record::{Leader, Record};
 use crate::Error;
 
 /// The file, in the stream's directory.
@@ -27,9 +27,51 @@ pub(crate) struct Place {
     pub(crate) next: Sequence,
     /// The last leader up to there.
     pub(crate) leader: Option<Leader>,
+    /// Whether a record of another epoch has come since that leader's first one.
+    #[serde(default)]
+    pub(crate) is_interrupted: bool,
+    /// Whether the log alone can't bring this copy up to date. The events below `next` are right all the same.
+    #[serde(default)]
+    pub(crate) needs_snapshot: bool,
 }
 
 impl Place {
+    pub(crate) fn epoch(&self) -> u64 {
+        self.leader.as_ref().map_or(0, |leader| leader.epoch)
+    }
+
+    /// Whether the last leader has this copy.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance)
+    }
+
+    /// Whether the next record of the log counts, which was written in this epoch. A late one doesn't. Nor do
+    /// those behind it: it may have taken the number of the record that they continue.
+    pub(crate) fn counts(&self, record: &Record, epoch: Option<u64>) -> bool {
+        matches!(record, Record::Leader(_))
+            || epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
+    }
+
+    /// Moves past the next record, which counts.
+    pub(crate) fn pass(&mut self, record: &Record) {
+        self.log += 1;
+        match record {
+            Record::Leader(leader) => {
+                (self.next, self.leader, self.is_interrupted) = (leader.next, Some(leader.clone()), false);
+            }
+            Record::Events { first, lengths, .. } => {
+                self.next = self.next.max(first + lengths.len() as Sequence)
+            }
+            Record::Progress(_) | Record::Handover { .. } | Record::State(_) => {}
+        }
+    }
+
+    /// Moves past the next record, which doesn't count.
+    pub(crate) fn skip(&mut self) {
+        self.log += 1;
+        self.is_interrupted = true;
+    }
+
     /// Reads the file in this directory, or begins a new copy of this log.
     pub(crate) fn read(directory: &Path, id: u64) -> Result<Self, Error> {
         if let Some(stored) = Self::stored(directory)? {
@@ -64,5 +106,38 @@ impl Place {
             File::open(directory)?.sync_all()
         };
         write().map_err(|error| Error::Place { path: path.clone(), reason: error.to_string() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_late_record_nothing_counts_until_the_next_epoch() {
+        let leader = |epoch, next| {
+            Record::Leader(Leader { epoch, node: "a".into(), instance: 1, url: String::new(), next })
+        };
+        let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
+        // The file of a version that knew no late records.
+        let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
+        let mut place: Place = serde_json::from_str(stored).expect("it opens");
+        let log = [
+            (leader(2, 0), 2),
+            (event(0), 2),
+            (event(1), 1),
+            (event(2), 2),
+            (leader(3, 1), 3),
+            (event(1), 3),
+        ];
+        let ends = log.map(|(record, epoch)| {
+            if place.counts(&record, Some(epoch)) {
+                place.pass(&record)
+            } else {
+                place.skip()
+            }
+            place.next
+        });
+        assert_eq!((ends, place.log), ([0, 1, 1, 1, 1, 2], 6));
     }
 }

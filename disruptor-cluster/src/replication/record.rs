@@ -1,8 +1,8 @@
-//! The records of a replicated stream, format 1.
+//! The records of a replicated stream, formats 1 and 2.
 //!
 //! A record is one message of JetStream: the format's version (1 byte), whether the rest is compressed with
 //! LZ4 (1 byte), and a [`Record`] as `postcard` writes it. Behind [`Record::Events`] come the bytes of the
-//! events, one after another.
+//! events, one after another. Format 2 adds [`Record::State`], and only those records have it.
 
 use bytes::Bytes;
 use disruptor_engine::Sequence;
@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 
 const FORMAT: u8 = 1;
+const WITH_STATES: u8 = 2;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
@@ -21,7 +22,7 @@ const WORTH_COMPRESSING: usize = 256;
 /// One record of a replicated stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Record {
-    /// A node begins to lead.
+    /// A node begins to lead, or begins again because records of it were lost.
     Leader(Leader),
     /// Events with consecutive sequences, from `first` on, with their lengths.
     Events {
@@ -34,12 +35,25 @@ pub(crate) enum Record {
     Progress(Vec<ConsumerProgress>),
     /// The leader has ended. This node takes over, or any if it names none.
     Handover { to: Option<String> },
+    /// A part of the state that a consumer has saved.
+    State(StatePart),
+}
+
+/// The bytes of a saved state from `offset` on. The parts of a state come in order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StatePart {
+    pub(crate) consumer: String,
+    /// The first event that isn't part of the state.
+    pub(crate) next: Sequence,
+    pub(crate) offset: usize,
+    pub(crate) total: usize,
+    pub(crate) bytes: Vec<u8>,
 }
 
 /// The node that leads, from a record on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leader {
-    /// It rises with each leader.
+    /// It rises with each such record.
     pub(crate) epoch: u64,
     pub(crate) node: String,
     /// Tells a node from another one with the same name, and with another disk.
@@ -74,45 +88,24 @@ impl From<ConsumerProgress> for Progress {
 }
 
 impl Record {
-    /// Returns the record of a batch. A batch has as many bytes as a message can have, at most.
-    pub(crate) fn events(batch: &Batch) -> Self {
-        let mut begin = 0;
-        let length = |end: &usize| (end - std::mem::replace(&mut begin, *end)) as u32;
-        let lengths = batch.ends().iter().map(length).collect();
-        Self::Events { first: batch.first(), lengths, bytes: Bytes::copy_from_slice(batch.bytes()) }
-    }
-
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut plain = Vec::new();
-        if let Self::Events { lengths, bytes, .. } = self {
-            // A length takes up to five bytes, and mostly two.
-            plain.reserve(bytes.len() + 2 * lengths.len() + 64);
+    /// Returns the sequence below which a copy must have all events before it takes this record.
+    pub(crate) fn needs(&self) -> Sequence {
+        match self {
+            Self::Leader(Leader { next, .. }) | Self::State(StatePart { next, .. }) => *next,
+            Self::Events { first, .. } => *first,
+            Self::Progress(consumers) => consumers.iter().map(|it| it.position).max().unwrap_or(0),
+            Self::Handover { .. } => 0,
         }
-        plain = postcard::to_extend(self, plain).expect("memory is the only limit");
-        if let Self::Events { bytes, .. } = self {
-            plain.extend_from_slice(bytes);
-        }
-        if plain.len() >= WORTH_COMPRESSING {
-            let mut message = vec![0; 2 + 4 + lz4_flex::block::get_maximum_output_size(plain.len())];
-            (message[0], message[1]) = (FORMAT, LZ4);
-            message[2..6].copy_from_slice(&(plain.len() as u32).to_le_bytes());
-            let length = lz4_flex::compress_into(&plain, &mut message[6..]).expect("there is enough room");
-            if length < plain.len() {
-                message.truncate(6 + length);
-                return message.into();
-            }
-        }
-        let mut message = vec![FORMAT, PLAIN];
-        message.append(&mut plain);
-        message.into()
     }
 
     pub(crate) fn decode(message: &[u8]) -> Result<Self, Error> {
         let damaged = || Error::Record { reason: "it is damaged" };
         let (head, rest) = message.split_at_checked(2).ok_or_else(damaged)?;
         let plain = match head {
-            [FORMAT, PLAIN] => rest.to_vec(),
-            [FORMAT, LZ4] => lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?,
+            [FORMAT | WITH_STATES, PLAIN] => rest.to_vec(),
+            [FORMAT | WITH_STATES, LZ4] => {
+                lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?
+            }
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
         };
         let (mut record, rest) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
@@ -124,6 +117,46 @@ impl Record {
             *bytes = Bytes::from(plain).slice(begin..);
         }
         Ok(record)
+    }
+}
+
+/// Turns records into messages, and uses its buffers again for each.
+#[derive(Debug, Default)]
+pub(crate) struct Encoder {
+    plain: Vec<u8>,
+    compressed: Vec<u8>,
+}
+
+impl Encoder {
+    /// Returns the message with the events of a batch.
+    pub(crate) fn events(&mut self, batch: &Batch) -> Bytes {
+        let mut begin = 0;
+        let length = |end: &usize| (end - std::mem::replace(&mut begin, *end)) as u32;
+        let lengths = batch.ends().iter().map(length).collect();
+        self.encode(&Record::Events { first: batch.first(), lengths, bytes: Bytes::new() }, batch.bytes())
+    }
+
+    /// Returns the message of a record without events.
+    pub(crate) fn record(&mut self, record: &Record) -> Bytes {
+        self.encode(record, &[])
+    }
+
+    fn encode(&mut self, record: &Record, events: &[u8]) -> Bytes {
+        let Self { plain, compressed } = self;
+        let format = if matches!(record, Record::State(_)) { WITH_STATES } else { FORMAT };
+        plain.clear();
+        *plain = postcard::to_extend(record, std::mem::take(plain)).expect("memory is the only limit");
+        plain.extend_from_slice(events);
+        if plain.len() >= WORTH_COMPRESSING {
+            let room = lz4_flex::block::get_maximum_output_size(plain.len());
+            compressed.resize(room.max(compressed.len()), 0);
+            let length = lz4_flex::compress_into(plain, compressed).expect("there is enough room");
+            if length < plain.len() {
+                let size = (plain.len() as u32).to_le_bytes();
+                return [&[format, LZ4], &size[..], &compressed[..length]].concat().into();
+            }
+        }
+        [&[format, PLAIN], &plain[..]].concat().into()
     }
 }
 
@@ -153,16 +186,24 @@ mod tests {
         let progress = Progress { consumer: "risk".into(), from: 1, position: 5, outcomes: vec![1, 2, 3] };
         let records = [
             Record::Leader(leader),
-            Record::events(&batch),
+            Record::State(StatePart {
+                consumer: "risk".into(),
+                next: 5,
+                offset: 0,
+                total: 2,
+                bytes: vec![4],
+            }),
             Record::Progress(vec![progress.into()]),
             Record::Handover { to: Some("b".into()) },
         ];
+        let mut encoder = Encoder::default();
         for record in records {
-            let message = record.encode();
+            let message = encoder.record(&record);
             assert_eq!(Record::decode(&message).expect("it is whole"), record);
             assert!(Record::decode(&message[..message.len() - 1]).is_err());
         }
-        let message = Record::events(&batch).encode();
+        let message = encoder.events(&batch);
+        assert!(Record::decode(&message[..message.len() - 1]).is_err());
         assert!(message.len() < batch.size(), "it is compressed");
         let Record::Events { first, lengths, bytes } = Record::decode(&message).expect("it is whole") else {
             panic!("another record");
@@ -176,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_record_of_a_newer_version_is_refused_with_the_remedy() {
-        let error = Record::decode(&[2, 0, 5]).expect_err("unknown");
+        let error = Record::decode(&[3, 0, 5]).expect_err("unknown");
         assert!(error.to_string().contains("upgrade this node"), "{error}");
     }
 }

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use disruptor_engine::replica::{Batch, Replica, Source};
+use disruptor_engine::replica::{Replica, Source};
 use disruptor_engine::{Sequence, Stream};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
 use super::Command;
+use super::copy::StreamCopy;
 use super::log::{Entry, Log, is_overtaken};
 use super::node::{Next, Node, PAUSE};
 use super::place::Place;
-use super::record::{Leader, Record, fill};
+use super::record::{Encoder, Leader, Record};
 use super::talk::{self, Ask, Beat};
 use crate::Error;
 
@@ -21,11 +22,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which this node asks the leader to hand over.
 const LONGEST: Duration = Duration::from_secs(3600);
 
-/// The pause before a server is asked again for a record that it should have.
-const SHORT: Duration = Duration::from_millis(5);
+/// The records for which a standby asks at once. One at a time would be slower than the leader writes.
+const READ_AHEAD: usize = 8;
 
-/// How often to ask any server for a record before the one that leads the log.
-const MISSES: u32 = 20;
+/// The records after which a standby looks for commands and signs again.
+const ROUND: u64 = 64;
 
 /// How long to wait for the answer to the record with which this node takes over.
 const ANSWER: Duration = Duration::from_millis(500);
@@ -39,15 +40,9 @@ struct Standby<'a> {
     log: &'a Log,
     stream: &'a Stream,
     source: &'a mut Source,
-    replica: Replica,
-    place: &'a mut Place,
-    /// The number of the last record that was read. It is below that of the place if events must be read
-    /// again, which an interrupted cut had removed.
-    read: u64,
-    /// The epoch of that record.
-    read_epoch: u64,
-    /// Whether to ask the server that leads the log, as another may be behind.
-    is_sure: bool,
+    copy: StreamCopy<'a>,
+    /// Whether to ask where the log ends, as no leader may have told.
+    must_look: bool,
     /// The epoch for which this node has last stood.
     bid: Option<u64>,
     has_won: bool,
@@ -58,10 +53,8 @@ struct Standby<'a> {
     asks_until: Instant,
     /// When the leader has last given a sign. Its records don't count: they may be read late.
     heard: Instant,
-    /// The number of the last record of which the leader has told.
+    /// The number of the last record that is known to be written.
     announced: u64,
-    /// How often a server didn't have the next of them.
-    misses: u32,
     /// When this node can stand at the earliest.
     not_before: Instant,
     /// Whether it has let others stand first since the last sign.
@@ -71,7 +64,6 @@ struct Standby<'a> {
     stored: Instant,
     /// Whether records came since the place was stored.
     is_unsaved: bool,
-    batch: Batch,
 }
 
 impl Node {
@@ -83,32 +75,24 @@ impl Node {
         source: &mut Source,
         place: &mut Place,
     ) -> Result<Next, Error> {
-        let replica = Replica::new(stream)?;
-        let read = if replica.next_sequence() < place.next { 0 } else { place.log };
-        let read_epoch = place.leader.as_ref().filter(|_| read > 0).map_or(0, |leader| leader.epoch);
         let mut standby = Standby {
             node: self,
             log,
             stream,
             source,
-            replica,
-            place,
-            read,
-            read_epoch,
-            is_sure: true,
+            copy: StreamCopy::new(Replica::new(stream)?, place),
+            must_look: true,
             bid: None,
             has_won: false,
             is_due: false,
             asks_until: Instant::now(),
             heard: Instant::now(),
             announced: 0,
-            misses: 0,
             not_before: Instant::now(),
             has_given_way: false,
             end: 0,
             stored: Instant::now(),
             is_unsaved: false,
-            batch: Batch::default(),
         };
         let result = standby.run().await;
         standby.store()?;
@@ -119,9 +103,9 @@ impl Node {
 impl Standby<'_> {
     async fn run(&mut self) -> Result<Next, Error> {
         let mut beats = self.node.talk.hear_beats().await?;
-        self.is_due = self.is_own(self.place.leader.as_ref());
+        self.is_due = self.copy.place.is_leader();
         loop {
-            if self.is_sure || self.announced > self.read {
+            if self.is_behind() {
                 match self.read_on().await {
                     Ok(None) => {}
                     Ok(Some(next)) => return Ok(next),
@@ -134,8 +118,11 @@ impl Standby<'_> {
                     Err(error) => return Err(error),
                 }
                 // Readers of this copy can have the last events at once.
-                if self.replica.wait(self.replica.next_sequence()).is_ok() {
-                    self.source.confirm(self.place.next.min(self.replica.next_sequence()))?;
+                if self.copy.replica.wait(self.copy.replica.next_sequence()).is_ok() {
+                    self.source.confirm(self.copy.place.next.min(self.copy.replica.next_sequence()))?;
+                }
+                if self.stored.elapsed() >= INTERVAL {
+                    self.store()?;
                 }
             }
             self.tell(None);
@@ -161,7 +148,7 @@ impl Standby<'_> {
                     }
                     None => beats = self.node.talk.hear_beats().await?,
                 },
-                () = tokio::time::sleep_until(due) => {
+                () = tokio::time::sleep_until(due), if !self.is_behind() => {
                     if self.gives_way().await {
                         continue;
                     }
@@ -176,7 +163,7 @@ impl Standby<'_> {
                         }
                     }
                 }
-                () = tokio::time::sleep(SHORT), if self.announced > self.read => {}
+                () = std::future::ready(()), if self.is_behind() => {}
                 () = tokio::time::sleep_until(self.stored + INTERVAL), if self.is_unsaved => self.store()?,
             }
         }
@@ -185,9 +172,9 @@ impl Standby<'_> {
     /// Takes a sign of the leader.
     async fn hear(&mut self, beat: &async_nats::Message) {
         let beat: Option<Beat> = talk::decode(beat);
-        if let Some(beat) = beat.filter(|beat| beat.epoch >= self.epoch()) {
+        if let Some(beat) = beat.filter(|beat| beat.epoch >= self.copy.place.epoch()) {
             (self.heard, self.has_given_way) = (Instant::now(), false);
-            self.announced = beat.log;
+            self.announced = self.announced.max(beat.log);
             self.tell(Some(beat));
             self.ask_to_lead().await;
         }
@@ -195,7 +182,7 @@ impl Standby<'_> {
 
     /// Returns when this node stands for leader if it hears of none until then.
     fn due(&self) -> Instant {
-        let is_first = self.place.leader.is_none() && self.read == 0;
+        let is_first = self.copy.place.log == 0;
         let lease = self.node.cluster.settings().lease;
         let due = if self.is_due || is_first { self.heard } else { self.heard + lease };
         due.max(self.not_before)
@@ -204,7 +191,7 @@ impl Standby<'_> {
     /// Whether this node lets another one stand first, because the server that leads the log is on its
     /// machine: if that was lost, nothing could be written for seconds.
     async fn gives_way(&mut self) -> bool {
-        if self.is_due || self.has_given_way || self.place.leader.is_none() {
+        if self.is_due || self.has_given_way || self.copy.place.leader.is_none() {
             return false;
         }
         let lease = self.node.cluster.settings().lease;
@@ -217,107 +204,64 @@ impl Standby<'_> {
         self.has_given_way
     }
 
-    /// Copies all records of which the leader has told, or all that are there.
-    async fn read_on(&mut self) -> Result<Option<Next>, Error> {
-        while self.is_sure || self.announced > self.read {
-            let number = self.read + 1;
-            // Any server has records that came some time ago, also while the others can't be reached.
-            let entry = match self.log.get(number).await {
-                Ok(Entry::Next) if !self.is_sure => Entry::Next,
-                Ok(Entry::Next) | Err(Error::Nats { .. }) => self.log.get_surely(number).await?,
-                entry => entry?,
-            };
-            match entry {
-                Entry::Record(record, mut epoch) => {
-                    if let Record::Leader(leader) = &record {
-                        epoch = Some(leader.epoch);
-                    }
-                    // A record of an earlier epoch came late: another node led already. Only who leads is
-                    // always true.
-                    let is_late = epoch.is_some_and(|epoch| epoch < self.read_epoch);
-                    if !is_late || matches!(record, Record::Leader(_)) {
-                        self.read_epoch = epoch.unwrap_or(self.read_epoch);
-                        if let Some(next) = self.take(number, record).await? {
-                            return Ok(Some(next));
-                        }
-                    }
-                    self.place.log = self.place.log.max(number);
-                    (self.read, self.misses, self.is_unsaved) = (number, 0, true);
-                    if self.stored.elapsed() >= INTERVAL {
-                        self.store()?;
-                    }
-                }
-                Entry::Next if self.is_sure => {
-                    (self.is_sure, self.misses) = (false, 0);
-                    return Ok(if self.has_won { Some(Next::Lead) } else { None });
-                }
-                Entry::Next => {
-                    // That server is behind, or the log has lost its end.
-                    self.misses += 1;
-                    self.is_sure = self.misses >= MISSES;
-                    return Ok(None);
-                }
-                Entry::Removed { first } => {
-                    if first > self.place.log + 1 {
-                        self.copy_progress().await?;
-                    }
-                    self.read = first - 1;
-                }
-            }
-        }
-        Ok(None)
+    fn is_behind(&self) -> bool {
+        self.must_look || self.copy.place.needs_snapshot || self.announced > self.copy.place.log
     }
 
-    /// Takes a record into this copy. Returns what to do if its files must be changed first.
-    async fn take(&mut self, number: u64, record: Record) -> Result<Option<Next>, Error> {
-        let is_new = number > self.place.log;
-        match record {
-            Record::Events { first, lengths, bytes } => {
-                if first > self.replica.next_sequence()
-                    && let Some(next) = self.copy_events(first).await?
-                {
-                    return Ok(Some(next));
-                }
-                let next = self.replica.next_sequence();
-                fill(&mut self.batch, first, &lengths, &bytes, next);
-                if !self.batch.ends().is_empty() {
-                    self.replica.append(&self.batch)?;
-                }
-                if is_new {
-                    // A record that was sent twice can begin with events that are there.
-                    self.place.next = self.place.next.max(first + lengths.len() as Sequence);
-                }
+    /// Copies the next records, or the next part of a snapshot.
+    async fn read_on(&mut self) -> Result<Option<Next>, Error> {
+        if self.must_look {
+            self.announced = self.log.last().await?;
+            if self.announced < self.copy.place.log {
+                return Err(Error::Log);
             }
-            Record::Leader(leader) if is_new => {
-                let next = self.replica.next_sequence();
-                let is_own = leader.instance == self.place.instance;
-                if next > leader.next && !is_own {
-                    return Ok(Some(Next::Cut(leader.next)));
+            self.must_look = false;
+        }
+        self.is_unsaved = true;
+        if self.copy.place.needs_snapshot {
+            return self.catch_up().await;
+        }
+        let (log, last) = (self.log, self.copy.place.log);
+        let numbers = stream::iter(last + 1..=self.announced.min(last + ROUND));
+        let mut entries = numbers.map(|number| log.get(number)).buffered(READ_AHEAD);
+        while let Some(entry) = entries.next().await {
+            match entry? {
+                Entry::Record(record, epoch) if self.copy.place.counts(&record, epoch) => {
+                    if let Some(next) = self.copy.take(&record)? {
+                        return Ok(Some(next));
+                    }
+                    self.note_leader(&record);
                 }
-                if next < leader.next
-                    && let Some(next) = self.copy_events(leader.next).await?
-                {
-                    return Ok(Some(next));
+                Entry::Record(..) => self.copy.place.skip(),
+                Entry::Next => {
+                    self.must_look = true;
+                    break;
                 }
+                Entry::Removed => return self.catch_up().await,
+            }
+        }
+        Ok((self.has_won && !self.is_behind()).then_some(Next::Lead))
+    }
+
+    async fn catch_up(&mut self) -> Result<Option<Next>, Error> {
+        (self.is_due, self.has_won, self.heard) = (false, false, Instant::now());
+        self.copy.catch_up(&self.node.talk).await
+    }
+
+    /// Notes what a record that was copied says about who leads.
+    fn note_leader(&mut self, record: &Record) {
+        match record {
+            Record::Leader(leader) => {
+                let is_own = self.copy.place.is_leader();
                 if !is_own {
                     (self.heard, self.has_given_way) = (Instant::now(), false);
                 }
                 self.has_won = is_own && self.bid == Some(leader.epoch);
                 self.is_due = is_own;
-                self.place.next = leader.next;
-                self.place.leader = Some(leader);
             }
-            Record::Progress(consumers) if is_new => {
-                for progress in consumers {
-                    self.replica.apply(&progress.into())?;
-                }
-            }
-            Record::Handover { to } if is_new => {
-                self.is_due = to.is_none_or(|to| to == self.own_name());
-            }
-            _ => {}
+            Record::Handover { to } => self.is_due = to.as_ref().is_none_or(|to| *to == self.own_name()),
+            Record::Events { .. } | Record::Progress(_) | Record::State(_) => {}
         }
-        Ok(None)
     }
 
     /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each sign of
@@ -330,9 +274,12 @@ impl Standby<'_> {
 
     /// Waits a little after a problem. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
-        self.is_sure = true;
+        self.must_look = true;
         self.node.tell(|status| status.problem = Some(problem.to_string()));
         let command = tokio::time::timeout(PAUSE, self.node.commands.recv()).await;
+        if let Ok(Some(Command::Promote(limit))) = command {
+            self.asks_until = Instant::now() + limit.min(LONGEST);
+        }
         matches!(command, Ok(None | Some(Command::Stop(_))))
     }
 
@@ -340,25 +287,24 @@ impl Standby<'_> {
     async fn stand(&mut self) -> Result<bool, Error> {
         let settings = self.node.cluster.settings();
         let leader = Leader {
-            epoch: self.epoch().max(self.read_epoch) + 1,
+            epoch: self.copy.place.epoch() + 1,
             node: settings.node.clone(),
-            instance: self.place.instance,
+            instance: self.copy.place.instance,
             url: settings.url.clone(),
             // Retention may have removed events that were never in the log.
-            next: self.place.next.max(self.stream.first_sequence()?),
+            next: self.copy.place.next.max(self.stream.first_sequence()?),
         };
         self.bid = Some(leader.epoch);
         // Whatever the answer is, the log then says who leads.
-        self.is_sure = true;
-        let record = Record::Leader(leader.clone()).encode();
-        let answer = self.log.append(record, leader.epoch, self.read).await?;
+        self.must_look = true;
+        let record = Record::Leader(leader.clone());
+        let answer =
+            self.log.append(Encoder::default().record(&record), leader.epoch, self.copy.place.log).await?;
         // Without an answer, the log shows whether this node leads.
         let answer = tokio::time::timeout(ANSWER, answer).await;
         match answer.map_err(|late| Error::nats("take over", late))? {
-            Ok(accepted) => {
-                (self.read, self.place.log) = (accepted.sequence, accepted.sequence);
-                self.place.next = leader.next;
-                self.place.leader = Some(leader);
+            Ok(_) => {
+                self.copy.place.pass(&record);
                 Ok(true)
             }
             Err(error) if is_overtaken(&error) => {
@@ -370,56 +316,23 @@ impl Standby<'_> {
         }
     }
 
-    /// Copies events that the log no longer has from the leader, up to `until`.
-    async fn copy_events(&mut self, until: Sequence) -> Result<Option<Next>, Error> {
-        while self.replica.next_sequence() < until {
-            let from = self.replica.next_sequence();
-            let gap = |_| Error::Gap { next: from };
-            let Record::Events { first, lengths, bytes } =
-                self.node.talk.ask(&Ask::Events { from }).await.map_err(gap)?
-            else {
-                return Err(Error::Gap { next: from });
-            };
-            if first > from {
-                return Ok(Some(Next::Anew(first)));
-            }
-            if lengths.is_empty() {
-                tokio::time::sleep(SHORT).await;
-                continue;
-            }
-            fill(&mut self.batch, first, &lengths, &bytes, from);
-            self.replica.append(&self.batch)?;
-        }
-        Ok(None)
-    }
-
-    /// Copies the positions and outcomes of all consumers from the leader.
-    async fn copy_progress(&mut self) -> Result<(), Error> {
-        if let Record::Progress(consumers) = self.node.talk.ask(&Ask::Progress).await? {
-            for progress in consumers {
-                self.replica.apply(&progress.into())?;
-            }
-        }
-        Ok(())
-    }
-
     fn store(&mut self) -> Result<(), Error> {
         // Otherwise, a crash could lose events that the place says are there.
-        if self.replica.wait(self.replica.next_sequence()).is_ok() {
-            self.source.confirm(self.place.next.min(self.replica.next_sequence()))?;
-            self.replica.store()?;
-            self.place.write(self.node.directory())?;
+        if self.copy.replica.wait(self.copy.replica.next_sequence()).is_ok() {
+            self.source.confirm(self.copy.place.next.min(self.copy.replica.next_sequence()))?;
+            self.copy.replica.store()?;
+            self.copy.place.write(self.node.directory())?;
         }
         (self.stored, self.is_unsaved) = (Instant::now(), false);
         Ok(())
     }
 
     fn tell(&mut self, beat: Option<Beat>) {
-        let next = self.place.next;
+        let next = self.copy.place.next;
         self.end = beat.map_or(self.end, |beat| beat.next);
         let lag = (self.end - next).max(0) as u64;
         self.node.tell(|status| {
-            if let Some(leader) = &self.place.leader {
+            if let Some(leader) = &self.copy.place.leader {
                 status.leader = Some(leader.node.clone());
                 status.url = Some(leader.url.clone());
                 status.epoch = leader.epoch;
@@ -427,14 +340,6 @@ impl Standby<'_> {
             (status.next, status.lag) = (next, lag);
             status.problem = None;
         });
-    }
-
-    fn epoch(&self) -> u64 {
-        self.place.leader.as_ref().map_or(0, |leader| leader.epoch)
-    }
-
-    fn is_own(&self, leader: Option<&Leader>) -> bool {
-        leader.is_some_and(|leader| leader.instance == self.place.instance)
     }
 
     fn own_name(&self) -> String {

@@ -1,11 +1,11 @@
 //! What nodes tell each other beside the log. All of it can be lost without harm.
 
 use async_nats::Subscriber;
+use bytes::Bytes;
 use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::record::Record;
 use crate::{Cluster, Error};
 
 /// A sign that the leader lives.
@@ -21,12 +21,16 @@ pub(super) struct Beat {
 /// What a standby asks the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Ask {
-    /// The events from here on. The answer is [`Record::Events`].
+    /// The events from here on. The answer is a record of events that are in the log.
     Events { from: Sequence },
-    /// The state of all consumers. The answer is [`Record::Progress`].
+    /// What earlier versions ask instead of a snapshot. It gets no answer, and keeps the numbers of the others.
     Progress,
     /// To hand over to this node. There is no answer but the handover itself.
     Handover { to: String },
+    /// The first part of a new snapshot.
+    Snapshot,
+    /// A later part of it.
+    SnapshotPart { id: u64, offset: usize },
 }
 
 /// The subjects of one pipeline.
@@ -58,10 +62,9 @@ impl Talk {
         let _ = self.client.publish(self.beats.clone(), encode(&beat).into()).await;
     }
 
-    /// Asks the leader, and returns its answer.
-    pub(super) async fn ask(&self, ask: &Ask) -> Result<Record, Error> {
-        let answer = self.client.request(self.asks.clone(), encode(ask).into()).await;
-        Record::decode(&answer.map_err(|error| Error::nats("ask the leader", error))?.payload)
+    /// Asks the leader, and returns its answer if one comes.
+    pub(super) async fn ask(&self, ask: &Ask) -> Option<Bytes> {
+        Some(self.client.request(self.asks.clone(), encode(ask).into()).await.ok()?.payload)
     }
 
     /// Asks for something that has no answer.
@@ -70,13 +73,13 @@ impl Talk {
         let _ = self.client.publish(self.asks.clone(), encode(ask).into()).await;
     }
 
-    pub(super) async fn answer(&self, to: async_nats::Subject, record: &Record) {
+    pub(super) async fn answer(&self, to: async_nats::Subject, answer: Bytes) {
         // The standby asks again.
-        let _ = self.client.publish(to, record.encode()).await;
+        let _ = self.client.publish(to, answer).await;
     }
 }
 
-fn encode(message: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(message).expect("memory is the only limit")
 }
 

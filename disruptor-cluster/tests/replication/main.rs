@@ -1,131 +1,16 @@
 //! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster -- --include-ignored`.
 
+mod nodes;
 mod servers;
+mod snapshots;
 
-use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
-use disruptor_cluster::{Cluster, Settings};
-use disruptor_engine::{Message, Options, Outcome, Start, Stream};
+use disruptor_cluster::replication::Consistency;
+use disruptor_engine::{Message, Outcome};
+use nodes::Node;
 use progress::{LONG, within};
 use servers::Server;
-
-/// Has the stream while the node runs.
-#[derive(Clone, Default)]
-struct Program {
-    stream: Arc<(Mutex<Option<Stream>>, Condvar)>,
-}
-
-impl Host for Program {
-    fn follow(&mut self, stream: Stream) {
-        *self.stream.0.lock().expect("no panic") = Some(stream);
-        self.stream.1.notify_all();
-    }
-
-    fn lead(&mut self) {}
-
-    fn release(&mut self) {
-        *self.stream.0.lock().expect("no panic") = None;
-    }
-}
-
-/// A node of the cluster.
-struct Node {
-    replication: Option<Replication>,
-    program: Program,
-    directory: PathBuf,
-    name: &'static str,
-    consistency: Consistency,
-}
-
-fn options() -> Options {
-    Options::new().segment_size(1 << 20).max_event(64 << 10).ring(256)
-}
-
-impl Node {
-    fn start(
-        server: &Server,
-        scratch: &tempfile::TempDir,
-        name: &'static str,
-        consistency: Consistency,
-    ) -> Self {
-        let directory = scratch.path().join(name);
-        let mut node = Self { replication: None, program: Program::default(), directory, name, consistency };
-        node.resume(server);
-        node
-    }
-
-    fn resume(&mut self, server: &Server) {
-        let settings = Settings {
-            node: self.name.to_owned(),
-            url: format!("http://{}", self.name),
-            servers: vec![server.url()],
-            lease: Duration::from_millis(500),
-            keep: 64 << 10,
-            ..Settings::default()
-        };
-        let cluster = Cluster::connect(settings).expect("connected");
-        let replication = Replication::start(
-            &cluster,
-            ("orders", 1),
-            &self.directory,
-            options(),
-            self.consistency,
-            self.program.clone(),
-        );
-        self.replication = Some(replication.expect("started"));
-    }
-
-    /// Ends the node without a handover, as a crash would.
-    fn kill(&mut self) {
-        let replication = self.replication.take().expect("it runs");
-        drop(replication);
-        // Its files are free once the program has no stream.
-        while self.program.stream.0.lock().expect("no panic").is_some() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    }
-
-    fn replication(&self) -> &Replication {
-        self.replication.as_ref().expect("it runs")
-    }
-
-    fn stream(&self) -> Stream {
-        let (stream, changed) = &*self.program.stream;
-        let stream = stream.lock().expect("no panic");
-        let stream = changed.wait_while(stream, |stream| stream.is_none()).expect("no panic");
-        stream.clone().expect("it is there")
-    }
-
-    fn wait_to_lead(&self) {
-        let status = self.replication().wait(LONG, |status| status.role == Role::Leader);
-        assert_eq!(status.role, Role::Leader, "{status:?}");
-    }
-
-    fn wait_to_have(&self, next: i64) {
-        let status = self.replication().wait(LONG, |status| status.next >= next);
-        assert!(status.next >= next, "{status:?}");
-    }
-
-    fn publish(&self, texts: &[&str]) {
-        let stream = self.stream();
-        let receipt = stream.publisher().publish_batch(texts.iter().map(Message::new)).expect("published");
-        receipt.wait().expect("committed");
-    }
-
-    /// Returns all events that are committed.
-    fn events(&self) -> Vec<String> {
-        let stream = self.stream();
-        let mut consumer = stream.consumer(Start::First);
-        let mut events = Vec::new();
-        while let Some(event) = consumer.try_next().expect("readable") {
-            events.push(String::from_utf8(event.payload().to_vec()).expect("text"));
-        }
-        events
-    }
-}
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
@@ -255,36 +140,30 @@ fn a_leader_goes_on_after_nats_was_away() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn a_new_copy_gets_what_the_log_no_longer_has_from_the_leader() {
-    within("a new copy gets what the log no longer has from the leader", || {
+fn a_late_record_leaves_no_gap_among_committed_events() {
+    within("a late record leaves no gap among committed events", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start(scratch.path());
-        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        let mut server = Server::start(scratch.path());
+        server.keep = 64 << 20;
+        let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
-        let mut texts = Vec::new();
-        for round in 0..40 {
-            // Random text can't be compressed.
-            let text: String = std::iter::repeat_with(fastrand::alphanumeric).take(8 << 10).collect();
-            first.publish(&[&text]);
-            texts.push(text);
-            if round == 20 {
-                let stream = first.stream();
-                let mut risk = stream.named("risk", Start::First).expect("named");
-                for _ in 0..5 {
-                    assert!(risk.next().expect("readable").is_some());
-                }
-                risk.reject("too large").expect("rejected");
-                risk.done().expect("done");
-            }
+        let texts: Vec<_> = (0..40).map(|_| nodes::random(16 << 10)).collect();
+        let texts: Vec<_> = texts.iter().map(String::as_str).collect();
+        for _ in 0..3 {
+            // It takes the number of the leader's next record, and those after that fit behind it.
+            server.write_late(0, b"\x01\x00\x01\x02\x01\x04late");
+            server.while_stopped(|| {
+                let mut publisher = first.stream().publisher();
+                let receipt = publisher.publish_batch(texts.iter().map(Message::new)).expect("published");
+                assert!(receipt.wait_within(Duration::from_millis(300)).is_err());
+            });
+            first.publish(&["end"]);
         }
+        let committed = first.events();
+        first.kill();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
-        second.wait_to_have(40);
-        assert_eq!(second.events(), texts);
-        second.replication().promote(LONG).expect("it leads");
-        let stream = second.stream();
-        let risk = stream.consumers().into_iter().find(|consumer| consumer.name == "risk").expect("copied");
-        assert_eq!(risk.position, 5);
-        let last = stream.publisher().publish("last").expect("published");
-        assert_eq!(last.wait(), Ok(40));
+        second.wait_to_lead();
+        assert_eq!(committed.len(), 123);
+        assert!(second.events() == committed, "the events differ");
     });
 }

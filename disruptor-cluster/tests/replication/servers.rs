@@ -5,12 +5,15 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use async_nats::jetstream::message::PublishMessage;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// A nats-server with JetStream on loopback. It ends with this value.
 pub(crate) struct Server {
     child: Option<Child>,
     directory: std::path::PathBuf,
     port: u16,
+    /// The bytes that nodes let it keep of a log.
+    pub(crate) keep: u64,
 }
 
 impl Server {
@@ -19,7 +22,7 @@ impl Server {
             .and_then(|listener| listener.local_addr())
             .expect("a free port")
             .port();
-        let mut server = Self { child: None, directory: directory.join("nats"), port };
+        let mut server = Self { child: None, directory: directory.join("nats"), port, keep: 64 << 10 };
         server.resume();
         server
     }
@@ -42,6 +45,14 @@ impl Server {
             let sent = context.send_publish("disruptor.disruptor.orders.log.1", message).await.expect("sent");
             sent.await.expect("it fits");
         });
+    }
+
+    /// Stops the server during this call, so that messages for it pile up.
+    pub(crate) fn while_stopped(&self, call: impl FnOnce()) {
+        let server = Pid::from_child(self.child.as_ref().expect("it runs"));
+        kill_process(server, Signal::STOP).expect("it runs");
+        call();
+        kill_process(server, Signal::CONT).expect("it runs");
     }
 
     /// Kills the server. Its data stays.

@@ -27,9 +27,6 @@ use crate::{ConsumeError, Error, files};
 /// The number of bytes that a consumer reads from the journal at a time.
 const READ_SIZE: usize = 64 << 10;
 
-/// The file of a consumer's saved state.
-const SNAPSHOT: &str = "snapshot";
-
 /// The panic message of methods that need a name.
 const NEEDS_NAME: &str = "this consumer has no name: create it with `Stream::named`";
 
@@ -372,12 +369,7 @@ impl Consumer {
     /// # Panics
     /// If the consumer has no name.
     pub fn save_snapshot(&mut self, state: &[u8]) -> Result<(), Error> {
-        let named = self.named.as_ref().expect(NEEDS_NAME);
-        let mut contents = self.next.to_le_bytes().to_vec();
-        contents.extend_from_slice(state);
-        files::replace(&named.directory.join(SNAPSHOT), &contents)?;
-        named.set_snapshot(self.next);
-        Ok(())
+        self.named.as_ref().expect(NEEDS_NAME).save_snapshot(self.next, state)
     }
 
     /// Loads the state that was saved last, and continues with the first event that isn't part of it. Returns
@@ -390,14 +382,9 @@ impl Consumer {
     /// If the consumer has no name.
     pub fn load_snapshot(&mut self) -> Result<Option<Vec<u8>>, Error> {
         let named = self.named.as_ref().expect(NEEDS_NAME);
-        let path = named.directory.join(SNAPSHOT);
-        let Some(mut contents) = files::read(&path)? else { return Ok(None) };
-        let Some(sequence) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
-            return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
-        };
-        self.seek(Start::At(sequence))?;
-        contents.drain(..8);
-        Ok(Some(contents))
+        let Some((next, state)) = named.load_snapshot()? else { return Ok(None) };
+        self.seek(Start::At(next))?;
+        Ok(Some(state))
     }
 
     /// Returns the sequence below which this consumer may read: events there are committed, and earlier

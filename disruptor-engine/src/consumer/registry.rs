@@ -8,13 +8,15 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
 
-use super::SNAPSHOT;
 use super::order;
 use super::outcome::{Exceptions, Outcome};
 use super::record::Record;
 use crate::dead::DeadLetters;
 use crate::stream::lock;
 use crate::{Error, files};
+
+/// The file of a consumer's saved state.
+const SNAPSHOT: &str = "snapshot";
 
 /// The state of a named consumer, as [`Stream::consumers`](crate::Stream::consumers) returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +36,7 @@ pub struct ConsumerInfo {
 #[derive(Debug)]
 pub(crate) struct Named {
     pub(crate) name: String,
-    pub(super) directory: PathBuf,
+    directory: PathBuf,
     /// Every event below is handled. The value is -1 until the consumer starts.
     position: AtomicI64,
     /// The position that a restart continues from. The value is -1 until the consumer starts.
@@ -102,8 +104,28 @@ impl Named {
         self.is_reading.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_snapshot(&self, sequence: Sequence) {
-        self.snapshot.store(sequence, Ordering::Relaxed);
+    /// Returns the first event that isn't part of the saved state, if there is a state.
+    pub(crate) fn snapshot(&self) -> Option<Sequence> {
+        // Relaxed: the state is in a file, together with its own sequence.
+        Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
+    }
+
+    /// Saves a state that includes every event below `next`.
+    pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
+        files::replace(&self.directory.join(SNAPSHOT), &[&next.to_le_bytes(), state].concat())?;
+        self.snapshot.store(next, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the first event that isn't part of the saved state, and the state.
+    pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+        let path = self.directory.join(SNAPSHOT);
+        let Some(mut contents) = files::read(&path)? else { return Ok(None) };
+        let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
+            return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
+        };
+        contents.drain(..8);
+        Ok(Some((next, contents)))
     }
 
     /// Returns the first event that the consumer may need after a restart.
@@ -134,8 +156,7 @@ impl Named {
     /// includes one of them is removed, and the consumer begins again.
     pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
         lock(&self.exceptions).forget_from(to)?;
-        let snapshot = self.snapshot.load(Ordering::Relaxed);
-        if snapshot < Sequence::MAX && snapshot > to {
+        if self.snapshot().is_some_and(|next| next > to) {
             files::remove(&self.directory.join(SNAPSHOT))?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
             self.move_to(first);

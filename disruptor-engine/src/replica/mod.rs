@@ -2,8 +2,8 @@
 //!
 //! The stream that leads has a [`Source`], which reads stored events as they are. A [`Replica`] writes them to
 //! a stream that was opened as a [standby](crate::Options::standby), with the same sequences. The
-//! [`Progress`] of named consumers goes the same way, so that they continue on the other machine. How all
-//! this travels is up to the user of this module; the crate `disruptor-cluster` does it.
+//! [`Progress`] and the [`SavedState`] of named consumers go the same way, so that they continue on the other
+//! machine. How all this travels is up to the user of this module; the crate `disruptor-cluster` does it.
 //!
 //! ```
 //! use disruptor_engine::{Options, Start, Stream};
@@ -37,6 +37,6 @@ mod target;
 
 pub use crate::stream::window::Batch;
 pub use cut::cut;
-pub use progress::Progress;
+pub use progress::{Progress, SavedState};
 pub use source::Source;
 pub use target::Replica;

@@ -14,3 +14,14 @@ pub struct Progress {
     /// The events of the part that it rejected or gave up on, as the stream stores them.
     pub outcomes: Vec<u8>,
 }
+
+/// The state that a named consumer has [saved](crate::Consumer::save_snapshot).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedState {
+    /// The consumer's name.
+    pub consumer: String,
+    /// The first event that isn't part of the state.
+    pub next: Sequence,
+    /// The state.
+    pub bytes: Vec<u8>,
+}

@@ -1,12 +1,13 @@
 //! Reads the events of the stream that leads.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::{Batch, Progress};
-use crate::consumer::{Consumer, Start};
+use super::{Batch, Progress, SavedState};
+use crate::consumer::{Consumer, Named, Start};
 use crate::stream::lock;
 use crate::{ConsumeError, Error, Stream};
 
@@ -22,6 +23,8 @@ pub struct Source {
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
+    /// For each consumer, the sequence of the saved state that was returned last.
+    told_states: HashMap<String, Sequence>,
 }
 
 impl Source {
@@ -32,7 +35,7 @@ impl Source {
     pub fn new(stream: &Stream, name: &str) -> Result<Self, Error> {
         let mut consumer = stream.named(name, Start::First)?;
         consumer.confirm_by_hand();
-        Ok(Self { consumer, stored: Instant::now(), told: HashMap::new() })
+        Ok(Self { consumer, stored: Instant::now(), told: HashMap::new(), told_states: HashMap::new() })
     }
 
     /// Returns the sequence of the next event.
@@ -71,20 +74,25 @@ impl Source {
     /// # Errors
     /// As [`Consumer::next`].
     pub fn read(&mut self, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-        read(&mut self.consumer, into, most)
+        read(&mut self.consumer, Sequence::MAX, into, most)
     }
 
-    /// Reads committed events from `first` on, wherever this source is, up to `most` bytes.
-    /// If the stream no longer has that event, the batch begins with the first that it has.
+    /// Reads committed events of this range, wherever this source is, up to `most` bytes.
+    /// If the stream no longer has its start, the batch begins with the first that it has.
     ///
     /// # Errors
     /// As [`Consumer::next`].
-    pub fn read_from(&self, first: Sequence, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+    pub fn read_from(
+        &self,
+        events: Range<Sequence>,
+        into: &mut Batch,
+        most: usize,
+    ) -> Result<(), ConsumeError> {
         let core = &self.consumer.core;
-        let first = first.max(core.tail().first_sequence().map_err(Error::from)?);
+        let first = events.start.max(core.tail().first_sequence().map_err(Error::from)?);
         let mut consumer = Consumer::new(std::sync::Arc::clone(core), Start::At(first));
         consumer.next = first;
-        read(&mut consumer, into, most)
+        read(&mut consumer, events.end, into, most)
     }
 
     /// Says that every event below this sequence has a copy elsewhere.
@@ -104,13 +112,14 @@ impl Source {
         Ok(())
     }
 
-    /// Returns the position of every other named consumer with all outcomes, for a new copy.
+    /// Returns the position of every other named consumer with all outcomes, up to the event `limit`.
     #[must_use]
-    pub fn all_progress(&self) -> Vec<Progress> {
+    pub fn all_progress(&self, limit: Sequence) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let others = self.consumer.core.consumers.all();
-        let progress = |named: &std::sync::Arc<crate::consumer::Named>| {
-            let (outcomes, position) = lock(&named.exceptions).records(0, named.position()?, usize::MAX);
+        let progress = |named: &std::sync::Arc<Named>| {
+            let (outcomes, position) =
+                lock(&named.exceptions).records(0, named.position()?.min(limit), usize::MAX);
             Some(Progress { consumer: named.name.clone(), from: 0, position, outcomes })
         };
         others.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
@@ -145,14 +154,46 @@ impl Source {
         }
     }
 
-    /// Makes [`progress`](Self::progress) begin with the first event again.
-    pub fn repeat_progress(&mut self) {
-        self.told.clear();
+    /// Returns the saved states of all consumers.
+    ///
+    /// # Errors
+    /// As [`Consumer::load_snapshot`].
+    pub fn all_states(&self) -> Result<Vec<SavedState>, Error> {
+        self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
+    }
+
+    /// Returns the states that consumers have saved since the last call. The first call returns all.
+    ///
+    /// # Errors
+    /// As [`Consumer::load_snapshot`].
+    pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
+        let mut states = Vec::new();
+        for named in self.consumer.core.consumers.all() {
+            if named.snapshot() != self.told_states.get(&named.name).copied() {
+                states.extend(saved_state(&named)?);
+            }
+        }
+        self.told_states.extend(states.iter().map(|state| (state.consumer.clone(), state.next)));
+        Ok(states)
+    }
+
+    /// Returns the timers that haven't fired and whose events retention has removed, with their sequences. A
+    /// new copy learns of all others from their events.
+    ///
+    /// # Errors
+    /// As [`Stream::first_sequence`].
+    pub fn old_timers(&self) -> Result<Vec<(Sequence, Vec<u8>)>, Error> {
+        let core = &self.consumer.core;
+        Ok(core.timers.before(core.tail().first_sequence()?))
     }
 }
 
-fn read(consumer: &mut Consumer, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-    let limit = consumer.limit();
+fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
+    Ok(named.load_snapshot()?.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
+}
+
+fn read(consumer: &mut Consumer, end: Sequence, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
+    let limit = consumer.limit().min(end);
     into.begin(consumer.next);
     while consumer.next < limit {
         consumer.load()?;

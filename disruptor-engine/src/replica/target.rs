@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_runtime::{Sequence, TryPublishError};
 
-use super::{Batch, Progress};
+use super::{Batch, Progress, SavedState};
 use crate::consumer::Outcome;
 use crate::envelope::Event;
 use crate::publisher::OwnRing;
@@ -103,6 +103,26 @@ impl Replica {
         lock(&consumer.exceptions).replace(progress.from, &progress.outcomes)?;
         consumer.move_to(progress.position);
         Ok(())
+    }
+
+    /// Saves the state of a consumer of the leading stream.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if it can't be stored.
+    pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
+        self.core.consumers.get_or_add(&state.consumer)?.save_snapshot(state.next, &state.bytes)
+    }
+
+    /// Takes the [old timers](super::Source::old_timers) of the leading stream. Call this before later events
+    /// are appended, which may show that a timer has fired.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if they can't be stored.
+    pub fn add_timers(&self, timers: &[(Sequence, Vec<u8>)]) -> Result<(), Error> {
+        for (sequence, stored) in timers {
+            self.core.timers.copy(*sequence, stored);
+        }
+        self.core.timers.save()
     }
 
     /// Stores the positions of all consumers.

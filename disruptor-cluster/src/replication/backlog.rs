@@ -1,0 +1,102 @@
+//! What consumers have done and saved, until the leader sends it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{Progress, SavedState, Source};
+
+use super::record::{Record, StatePart};
+use crate::Error;
+
+/// The most bytes that a consumer's progress has beside its name and outcomes.
+const PROGRESS: usize = 32;
+
+/// Records about consumers that aren't on their way to the log, in order.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    records: VecDeque<Record>,
+    /// The consumers whose last state was too large for the log, with its bytes.
+    too_large: BTreeMap<String, u64>,
+}
+
+impl Backlog {
+    /// Adds what is new, in records of at most about `size` bytes, for a log that keeps `keep` bytes.
+    pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
+        let progress = source.progress(source.next_sequence(), size / 2);
+        // States go first: a copy that has a position then has the state that was saved before it.
+        for state in source.new_states()? {
+            self.add_state(&state, size, keep);
+        }
+        self.add_progress(progress, size);
+        Ok(())
+    }
+
+    fn add_state(&mut self, state: &SavedState, size: usize, keep: u64) {
+        let total = state.bytes.len();
+        // A larger one would push events out of the log before standbys have read them.
+        if total as u64 > keep / 4 {
+            self.too_large.insert(state.consumer.clone(), total as u64);
+            return;
+        }
+        self.too_large.remove(&state.consumer);
+        self.records.extend((0..total.max(1)).step_by(size).map(|offset| {
+            Record::State(StatePart {
+                consumer: state.consumer.clone(),
+                next: state.next,
+                offset,
+                total,
+                bytes: state.bytes[offset..total.min(offset + size)].to_vec(),
+            })
+        }));
+    }
+
+    fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
+        let mut room = 0;
+        for progress in all {
+            let bytes = PROGRESS + progress.consumer.len() + progress.outcomes.len();
+            match self.records.back_mut() {
+                Some(Record::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
+                _ => {
+                    self.records.push_back(Record::Progress(vec![progress.into()]));
+                    room = size;
+                }
+            }
+            room = room.saturating_sub(bytes);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// Removes the first record, unless it is about events from `sent` on: those must be in the log before it.
+    pub(super) fn take(&mut self, sent: Sequence) -> Option<Record> {
+        if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
+    }
+
+    /// Puts a record that didn't arrive before all others.
+    pub(super) fn put_back(&mut self, record: Record) {
+        self.records.push_front(record);
+    }
+
+    /// Returns why a state isn't copied.
+    pub(super) fn problem(&self) -> Option<Error> {
+        let (consumer, bytes) = self.too_large.first_key_value()?;
+        Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_of_many_consumers_fits_into_messages_and_waits_for_its_events() {
+        let progress =
+            |position| Progress { consumer: "risk".into(), from: 0, position, outcomes: vec![0; 400] };
+        let mut backlog = Backlog::default();
+        backlog.add_progress((1..=5).map(progress).collect(), 1_000);
+        let mut take = |sent| backlog.take(sent).map(|record| record.needs());
+        assert_eq!([1, 2, 3, 5, 5, 5].map(&mut take), [None, Some(2), None, Some(4), Some(5), None]);
+    }
+}

@@ -1,0 +1,138 @@
+//! Nodes in this process, for the tests.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
+use disruptor_cluster::{Cluster, Settings};
+use disruptor_engine::{Message, Options, Retention, Start, Stream};
+use progress::LONG;
+
+use crate::servers::Server;
+
+/// Has the stream while the node runs.
+#[derive(Clone, Default)]
+struct Program {
+    stream: Arc<(Mutex<Option<Stream>>, Condvar)>,
+}
+
+impl Host for Program {
+    fn follow(&mut self, stream: Stream) {
+        *self.stream.0.lock().expect("no panic") = Some(stream);
+        self.stream.1.notify_all();
+    }
+
+    fn lead(&mut self) {}
+
+    fn release(&mut self) {
+        *self.stream.0.lock().expect("no panic") = None;
+    }
+}
+
+/// A node of the cluster.
+pub(crate) struct Node {
+    pub(crate) replication: Option<Replication>,
+    program: Program,
+    directory: PathBuf,
+    name: &'static str,
+    consistency: Consistency,
+}
+
+fn options() -> Options {
+    Options::new().segment_size(1 << 20).max_event(64 << 10).ring(256).keep(Retention::Size(4 << 20))
+}
+
+pub(crate) fn random(length: usize) -> String {
+    std::iter::repeat_with(fastrand::alphanumeric).take(length).collect()
+}
+
+impl Node {
+    pub(crate) fn start(
+        server: &Server,
+        scratch: &tempfile::TempDir,
+        name: &'static str,
+        consistency: Consistency,
+    ) -> Self {
+        let directory = scratch.path().join(name);
+        let mut node = Self { replication: None, program: Program::default(), directory, name, consistency };
+        node.resume(server);
+        node
+    }
+
+    pub(crate) fn resume(&mut self, server: &Server) {
+        let settings = Settings {
+            node: self.name.to_owned(),
+            url: format!("http://{}", self.name),
+            servers: vec![server.url()],
+            lease: Duration::from_millis(500),
+            keep: server.keep,
+            ..Settings::default()
+        };
+        let cluster = Cluster::connect(settings).expect("connected");
+        let replication = Replication::start(
+            &cluster,
+            ("orders", 1),
+            &self.directory,
+            options(),
+            self.consistency,
+            self.program.clone(),
+        );
+        self.replication = Some(replication.expect("started"));
+    }
+
+    /// Ends the node without a handover, as a crash would.
+    pub(crate) fn kill(&mut self) {
+        let replication = self.replication.take().expect("it runs");
+        drop(replication);
+        // Its files are free once the program has no stream.
+        while self.program.stream.0.lock().expect("no panic").is_some() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    pub(crate) fn replication(&self) -> &Replication {
+        self.replication.as_ref().expect("it runs")
+    }
+
+    pub(crate) fn stream(&self) -> Stream {
+        let (stream, changed) = &*self.program.stream;
+        let stream = stream.lock().expect("no panic");
+        let stream = changed.wait_while(stream, |stream| stream.is_none()).expect("no panic");
+        stream.clone().expect("it is there")
+    }
+
+    pub(crate) fn wait_to_lead(&self) {
+        let status = self.replication().wait(LONG, |status| status.role == Role::Leader);
+        assert_eq!(status.role, Role::Leader, "{status:?}");
+    }
+
+    pub(crate) fn wait_to_have(&self, next: i64) {
+        let status = self.replication().wait(LONG, |status| status.next >= next);
+        assert!(status.next >= next, "{status:?}");
+    }
+
+    pub(crate) fn publish(&self, texts: &[&str]) {
+        let stream = self.stream();
+        let receipt = stream.publisher().publish_batch(texts.iter().map(Message::new)).expect("published");
+        receipt.wait().expect("committed");
+    }
+
+    /// Publishes so many events of 8 KiB, which can't be compressed.
+    pub(crate) fn publish_random(&self, count: usize) {
+        for _ in 0..count {
+            self.publish(&[&random(8 << 10)]);
+        }
+    }
+
+    /// Returns all events that are committed.
+    pub(crate) fn events(&self) -> Vec<String> {
+        let stream = self.stream();
+        let mut consumer = stream.consumer(Start::First);
+        let mut events = Vec::new();
+        while let Some(event) = consumer.try_next().expect("readable") {
+            events.push(String::from_utf8(event.payload().to_vec()).expect("text"));
+        }
+        events
+    }
+}

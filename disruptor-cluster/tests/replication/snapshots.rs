@@ -1,0 +1,164 @@
+//! Copies that the log no longer covers, and the saved states of consumers.
+
+use std::time::{Duration, SystemTime};
+
+use disruptor_cluster::replication::{Consistency, Role};
+use disruptor_engine::Start;
+use progress::{LONG, within};
+
+use crate::nodes::{Node, random};
+use crate::servers::Server;
+
+/// Lets the consumer `book` read all events, and save this state.
+fn save(node: &Node, state: &str) {
+    let mut book = node.stream().named("book", Start::First).expect("named");
+    while book.try_next().expect("readable").is_some() {}
+    book.save_snapshot(state.as_bytes()).expect("saved");
+}
+
+/// Lets the node lead, and checks the state of `book` and its next event.
+fn check_state(node: &Node, state: &str, next: i64) {
+    node.replication().promote(LONG).expect("it leads");
+    let mut book = node.stream().named("book", Start::First).expect("named");
+    let loaded = book.load_snapshot().expect("readable").expect("the state was copied");
+    assert!(loaded == state.as_bytes(), "it is another state");
+    assert_eq!(book.next_sequence(), next);
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_new_copy_gets_what_the_log_no_longer_has_from_the_leader() {
+    within("a new copy gets what the log no longer has from the leader", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let mut texts = Vec::new();
+        for round in 0..40 {
+            // Random text can't be compressed.
+            let text = random(8 << 10);
+            first.publish(&[&text]);
+            texts.push(text);
+            if round == 20 {
+                let stream = first.stream();
+                let mut risk = stream.named("risk", Start::First).expect("named");
+                for _ in 0..5 {
+                    assert!(risk.next().expect("readable").is_some());
+                }
+                risk.reject("too large").expect("rejected");
+                risk.done().expect("done");
+            }
+        }
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        second.wait_to_have(40);
+        assert_eq!(second.events(), texts);
+        assert_eq!(second.replication().status().url.as_deref(), Some("http://a"));
+        second.replication().promote(LONG).expect("it leads");
+        let stream = second.stream();
+        let risk = stream.consumers().into_iter().find(|consumer| consumer.name == "risk").expect("copied");
+        assert_eq!(risk.position, 5);
+        let last = stream.publisher().publish("last").expect("published");
+        assert_eq!(last.wait(), Ok(40));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_former_leader_cuts_its_tail_after_a_long_absence() {
+    within("a former leader cuts its tail after a long absence", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = Server::start(scratch.path());
+        let mut first = Node::start(&server, &scratch, "a", Consistency::Async);
+        first.wait_to_lead();
+        let second = Node::start(&server, &scratch, "b", Consistency::Async);
+        first.publish(&["1", "2"]);
+        second.wait_to_have(2);
+        server.kill();
+        first.publish(&["only here"]);
+        first.kill();
+        server.resume();
+        second.wait_to_lead();
+        second.publish(&["3"]);
+        // The log forgets the record with which the second node took over.
+        for next in 4..=43 {
+            second.publish_random(1);
+            second.wait_to_have(next);
+        }
+
+        first.resume(&server);
+        first.wait_to_have(43);
+        assert_eq!(first.events()[..3], ["1", "2", "3"]);
+        assert!(first.events() == second.events(), "the events differ");
+        let status = first.replication().status();
+        assert_eq!((status.role, status.leader.as_deref()), (Role::Standby, Some("b")));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn saved_states_reach_a_standby_through_the_log() {
+    within("saved states reach a standby through the log", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = Server::start(scratch.path());
+        server.keep = 64 << 20;
+        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        first.publish(&["1", "2"]);
+        // It is larger than a message.
+        let state = random(3 << 20);
+        save(&first, &state);
+        first.publish(&["3"]);
+        check_state(&second, &state, 2);
+        save(&second, "");
+        check_state(&first, "", 3);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_state_that_is_too_large_for_the_log_is_a_problem() {
+    within("a state that is too large for the log is a problem", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let node = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        node.wait_to_lead();
+        save(&node, &random(100_000));
+        let problem =
+            node.replication().wait(LONG, |status| status.problem.is_some()).problem.expect("a problem");
+        assert!(problem.contains("`book`") && problem.contains("`keep`"), "{problem}");
+        node.publish(&["1"]);
+        save(&node, "small");
+        assert_eq!(node.replication().wait(LONG, |status| status.problem.is_none()).problem, None);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_new_copy_gets_the_states_and_timers_of_removed_events() {
+    within("a new copy gets the states and timers of removed events", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let mut publisher = first.stream().publisher();
+        let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+        publisher.publish_at(tomorrow, "wake me").expect("published").wait().expect("committed");
+        while first.stream().first_sequence().expect("readable") == 0 {
+            // When a timer fires, the stream saves the others, and no longer needs their events.
+            publisher.publish_at(SystemTime::now(), "now").expect("published").wait().expect("committed");
+            first.publish_random(100);
+        }
+        drop(publisher);
+        let state = random(2 << 20);
+        save(&first, &state);
+        let next = first.stream().committed();
+
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        second.wait_to_have(next);
+        assert!(second.stream().first_sequence().expect("readable") > 0);
+        let timers = std::fs::read(scratch.path().join("b/timers")).expect("there are timers");
+        assert!(timers.ends_with(b"wake me"), "the timer is missing");
+        check_state(&second, &state, next);
+    });
+}
