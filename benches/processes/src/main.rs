@@ -34,6 +34,15 @@ fn median(mut figures: Vec<f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
+/// Removes the files of the last race that disruptor-mp has left for its readers.
+fn remove_leftovers() {
+    for file in std::fs::read_dir("/dev/shm").expect("shared memory").flatten() {
+        if file.file_name().to_string_lossy().starts_with(&race::ring("")) {
+            std::fs::remove_file(file.path()).expect("it is this program's");
+        }
+    }
+}
+
 fn main() {
     if race::play(&CONTENDERS) {
         return;
@@ -51,6 +60,7 @@ fn main() {
                 // The slow one gets fewer events, for the same time.
                 let events = if *name == "iceoryx2" && shape != "ping-pong" { events / 20 } else { events };
                 let figure = race::race(name, *contender, shape, events)[0];
+                remove_leftovers();
                 eprintln!("{shape} {name}: {figure:.1}");
                 figures.push(figure);
             }
