@@ -10,6 +10,7 @@ use bytes::Bytes;
 use disruptor_engine::replica::{Batch, Source};
 use disruptor_engine::{Sequence, Stream};
 use futures_util::StreamExt;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::backlog::Backlog;
@@ -22,8 +23,8 @@ use super::talk::{self, Ask, Beat};
 use super::{Command, Role};
 use crate::Error;
 
-/// The bytes of events in a record. Larger ones gain no speed.
-const RECORD: usize = 256 << 10;
+/// The bytes of events in a record: half of the largest message that nats-server takes by default.
+const RECORD: usize = 512 << 10;
 
 /// The bytes that can be on their way to the log. With the next two limits, this bounds the memory.
 const ON_THEIR_WAY: usize = 16 << 20;
@@ -90,6 +91,8 @@ struct Leading<'a> {
     has_all: bool,
     /// When the place was stored, and the bytes that were sent since.
     stored: (Instant, u64),
+    /// The task that stores it.
+    storing: Option<JoinHandle<Result<(), Error>>>,
     /// When standbys got the last sign, and the number of the record that it named.
     beaten: (Instant, u64),
     /// When to see next which server leads the log.
@@ -135,12 +138,14 @@ impl Node {
             end: None,
             has_all: false,
             stored: (Instant::now(), 0),
+            storing: None,
             beaten: (Instant::now(), 0),
             // Right after a failover, the servers may not yet know which of them are lost.
             looks: Instant::now() + if leader.epoch == 1 { Duration::ZERO } else { LOOKS / 2 },
             batch: Batch::default(),
         };
         let result = leading.run(stream).await;
+        leading.finish_storing().await?;
         leading.place.write(leading.node.directory())?;
         result
     }
@@ -200,7 +205,7 @@ impl Leading<'_> {
             let may_send = !looks
                 && self.has_room()
                 && !self.has_all
-                && (self.event_flights() < EAGER || self.has_large_record());
+                && (self.event_flights() < EAGER || self.has_full_record());
             let pause = if self.beaten.1 == self.place.log { interval } else { SHORTEST };
             tokio::select! {
                 answer = first_answer(&mut self.flights), if !self.is_lost => {
@@ -279,11 +284,11 @@ impl Leading<'_> {
         self.flights.iter().filter(|flight| matches!(flight.content, Content::Events(_))).count()
     }
 
-    /// Whether the next record is at least half full, if its events are as large as those of the last one.
-    fn has_large_record(&self) -> bool {
+    /// Whether the next record is full, if its events are as large as those of the last one.
+    fn has_full_record(&self) -> bool {
         let waiting = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
         let (size, events) = (self.batch.size(), self.batch.ends().len().max(1));
-        waiting.saturating_mul(size / events) >= RECORD / 2
+        waiting.saturating_mul(size / events) >= self.record_size()
     }
 
     async fn send(&mut self, message: Bytes, content: Content) {
@@ -337,7 +342,7 @@ impl Leading<'_> {
     /// whether this node no longer leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
         loop {
-            match self.log.get_surely(self.place.log + 1).await? {
+            match self.log.get_surely(self.place.log + 1).await?.decode()? {
                 Entry::Next => break,
                 Entry::Record(record, epoch) if !self.place.counts(&record, epoch) => self.place.skip(),
                 Entry::Record(Record::Leader(leader), _) if leader.instance != self.place.instance => {
@@ -398,13 +403,26 @@ impl Leading<'_> {
                 status.problem = self.backlog.problem().map(|problem| problem.to_string());
             }
         });
+        self.store_if_due().await
+    }
+
+    /// Stores the place on another thread: on a busy disk, its syncs would hold up all commits.
+    async fn store_if_due(&mut self) -> Result<(), Error> {
         // After a crash, the log must still have the records since the stored place.
         let (time, bytes) = self.stored;
-        if time.elapsed() >= INTERVAL && bytes > 0 || bytes > self.node.cluster.settings().keep / 4 {
+        let is_due = time.elapsed() >= INTERVAL && bytes > 0 || bytes > self.node.cluster.settings().keep / 4;
+        if is_due && self.storing.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.finish_storing().await?;
             self.stored = (Instant::now(), self.bytes as u64);
-            self.place.write(self.node.directory())?;
+            let (place, directory) = (self.place.clone(), self.node.directory().to_owned());
+            self.storing = Some(tokio::task::spawn_blocking(move || place.write(&directory)));
         }
         Ok(())
+    }
+
+    async fn finish_storing(&mut self) -> Result<(), Error> {
+        let Some(storing) = self.storing.take() else { return Ok(()) };
+        storing.await.map_err(|error| Error::Thread(error.into()))?
     }
 
     /// Answers a standby.

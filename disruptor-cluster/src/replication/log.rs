@@ -56,13 +56,24 @@ pub(crate) struct Log {
 
 /// What the log has under a number.
 #[derive(Debug)]
-pub(crate) enum Entry {
+pub(crate) enum Entry<R = Record> {
     /// A record, and the epoch of its leader if it says so.
-    Record(Record, Option<u64>),
+    Record(R, Option<u64>),
     /// It hasn't come yet.
     Next,
     /// Retention has removed it.
     Removed,
+}
+
+impl Entry<Bytes> {
+    /// Decodes the record. This is a step of its own, so that records that are read ahead stay small.
+    pub(crate) fn decode(self) -> Result<Entry, Error> {
+        Ok(match self {
+            Self::Record(message, epoch) => Entry::Record(Record::decode(&message)?, epoch),
+            Self::Next => Entry::Next,
+            Self::Removed => Entry::Removed,
+        })
+    }
 }
 
 impl Log {
@@ -116,10 +127,10 @@ impl Log {
     }
 
     /// Returns the record with this number, which is known to be written.
-    pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
+    pub(crate) async fn get(&self, number: u64) -> Result<Entry<Bytes>, Error> {
         for _ in 0..MISSES {
             match self.ask("read the log", SHORT_PATIENCE, self.stream.direct_get(number)).await {
-                Ok(Ok(message)) => return read(&message),
+                Ok(Ok(message)) => return Ok(read(message)),
                 // That server may be behind.
                 Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
                     tokio::time::sleep(SHORT).await;
@@ -132,7 +143,7 @@ impl Log {
 
     /// Returns the record with this number as the server that leads the log has it. The record before it
     /// must have been there.
-    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
+    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry<Bytes>, Error> {
         let state = self.state().await?;
         if state.last_sequence + 1 < number {
             return Err(Error::Log);
@@ -144,7 +155,7 @@ impl Log {
             return Ok(Entry::Next);
         }
         let message = self.ask("read the log", PATIENCE, self.stream.get_raw_message(number)).await?;
-        read(&message.map_err(|error| Error::nats("read the log", error))?)
+        message.map(read).map_err(|error| Error::nats("read the log", error))
     }
 
     /// Lets another server lead the log if this one does. Only that server's loss would stop all writes, for 4
@@ -209,9 +220,9 @@ impl Log {
     }
 }
 
-fn read(message: &StreamMessage) -> Result<Entry, Error> {
+fn read(message: StreamMessage) -> Entry<Bytes> {
     let epoch = message.headers.get(EPOCH).and_then(|epoch| epoch.as_str().parse().ok());
-    Ok(Entry::Record(Record::decode(&message.payload)?, epoch))
+    Entry::Record(message.payload, epoch)
 }
 
 /// Whether another record came before.

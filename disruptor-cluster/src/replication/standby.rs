@@ -43,6 +43,8 @@ struct Standby<'a> {
     copy: StreamCopy<'a>,
     /// Whether to ask where the log ends, as no leader may have told.
     must_look: bool,
+    /// How many records to ask for at once. After a problem it begins with one, as the link may be slow.
+    read_ahead: usize,
     /// The epoch for which this node has last stood.
     bid: Option<u64>,
     has_won: bool,
@@ -82,6 +84,7 @@ impl Node {
             source,
             copy: StreamCopy::new(Replica::new(stream)?, place),
             must_look: true,
+            read_ahead: READ_AHEAD,
             bid: None,
             has_won: false,
             is_due: false,
@@ -223,9 +226,10 @@ impl Standby<'_> {
         }
         let (log, last) = (self.log, self.copy.place.log);
         let numbers = stream::iter(last + 1..=self.announced.min(last + ROUND));
-        let mut entries = numbers.map(|number| log.get(number)).buffered(READ_AHEAD);
+        let mut entries = numbers.map(|number| log.get(number)).buffered(self.read_ahead);
+        self.read_ahead = READ_AHEAD.min(self.read_ahead + 1);
         while let Some(entry) = entries.next().await {
-            match entry? {
+            match entry?.decode()? {
                 Entry::Record(record, epoch) if self.copy.place.counts(&record, epoch) => {
                     if let Some(next) = self.copy.take(&record)? {
                         return Ok(Some(next));
@@ -274,7 +278,7 @@ impl Standby<'_> {
 
     /// Waits a little after a problem. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
-        self.must_look = true;
+        (self.must_look, self.read_ahead) = (true, 1);
         self.node.tell(|status| status.problem = Some(problem.to_string()));
         let command = tokio::time::timeout(PAUSE, self.node.commands.recv()).await;
         if let Ok(Some(Command::Promote(limit))) = command {

@@ -121,6 +121,7 @@ fn skip_space(text: &[u8], mut at: usize) -> usize {
 }
 
 /// Skips a key and its colon.
+#[inline(always)]
 fn skip_key(text: &[u8], at: usize) -> Option<usize> {
     if *text.get(at)? != b'"' {
         return None;
@@ -130,6 +131,7 @@ fn skip_key(text: &[u8], at: usize) -> Option<usize> {
 }
 
 /// Skips a string whose first quote is before `at`.
+#[inline(always)]
 fn skip_string(text: &[u8], mut at: usize) -> Option<usize> {
     loop {
         // Eight bytes at a time, up to one that matters.
