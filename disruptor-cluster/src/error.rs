@@ -46,7 +46,8 @@ pub enum Error {
     },
     /// A consumer's saved state is too large for the log.
     #[error(
-        "the state of consumer `{consumer}` isn't copied: it has {bytes} bytes; set `keep` to at least four times that"
+        "the state of consumer `{consumer}` isn't copied: it has {bytes} bytes; set `keep` to at least \
+         four times that"
     )]
     State {
         /// The consumer's name.

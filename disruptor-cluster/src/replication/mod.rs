@@ -9,6 +9,7 @@
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
 //! | `snapshot` | what a copy needs to begin in the middle of the log |
 //! | `place` | what a node still knows after a restart |
+//! | `stage` | a stream as a stage of a declared pipeline |
 //! | `talk` | what nodes tell each other beside the log |
 
 mod backlog;
@@ -19,6 +20,7 @@ mod node;
 mod place;
 mod record;
 mod snapshot;
+mod stage;
 mod standby;
 mod talk;
 
@@ -32,6 +34,7 @@ use tokio::sync::{mpsc, watch};
 use crate::{Cluster, Error};
 pub(crate) use log::log_name;
 use node::Node;
+pub use stage::Replicate;
 
 /// The name of the consumer that replicates a stream. `receipt.outcome("replicate", …)` waits for it.
 pub const REPLICATE: &str = "replicate";
@@ -94,6 +97,23 @@ pub struct Status {
     pub problem: Option<String>,
 }
 
+impl Status {
+    /// Returns the result of a promotion that has had this much time.
+    ///
+    /// # Errors
+    /// Returns [`Error::Promotion`] if this node doesn't lead.
+    pub fn promoted(self, limit: Duration) -> Result<(), Error> {
+        if self.role == Role::Leader {
+            return Ok(());
+        }
+        let reason = self.problem.unwrap_or_else(|| match self.leader {
+            Some(leader) => format!("`{leader}` still leads"),
+            None => "no node leads".to_owned(),
+        });
+        Err(Error::Promotion { limit, reason })
+    }
+}
+
 /// A replicated stream of this node. Dropping it ends it at once, without a handover.
 #[derive(Debug)]
 pub struct Replication {
@@ -154,22 +174,19 @@ impl Replication {
         self.status()
     }
 
+    /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
+    pub fn ask_to_lead(&self, limit: Duration) {
+        // A full queue has promotions already, and a thread that has ended can't lead.
+        let _ = self.commands.try_send(Command::Promote(limit));
+    }
+
     /// Makes this node the leader. The present one finishes what it has taken, and then hands over.
     ///
     /// # Errors
     /// Returns [`Error::Promotion`] if this node doesn't lead after `limit`.
     pub fn promote(&self, limit: Duration) -> Result<(), Error> {
-        // If the thread has ended, the wait ends at once, too.
-        let _ = self.commands.blocking_send(Command::Promote(limit));
-        let status = self.wait(limit, |status| status.role == Role::Leader);
-        if status.role == Role::Leader {
-            return Ok(());
-        }
-        let reason = status.problem.unwrap_or_else(|| match status.leader {
-            Some(leader) => format!("`{leader}` still leads"),
-            None => "no node leads".to_owned(),
-        });
-        Err(Error::Promotion { limit, reason })
+        self.ask_to_lead(limit);
+        self.wait(limit, |status| status.role == Role::Leader).promoted(limit)
     }
 
     /// Ends the replication. A leader first finishes what it has taken, and hands over to another node.

@@ -3,6 +3,7 @@
 mod nodes;
 mod servers;
 mod snapshots;
+mod stage;
 
 use std::time::Duration;
 

@@ -120,16 +120,25 @@ fn saved_states_reach_a_standby_through_the_log() {
 fn a_state_that_is_too_large_for_the_log_is_a_problem() {
     within("a state that is too large for the log is a problem", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start(scratch.path());
-        let node = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        let mut server = Server::start(scratch.path());
+        let mut node = Node::start(&server, &scratch, "a", Consistency::Quorum);
         node.wait_to_lead();
-        save(&node, &random(100_000));
+        let state = random(100_000);
+        save(&node, &state);
         let problem =
             node.replication().wait(LONG, |status| status.problem.is_some()).problem.expect("a problem");
         assert!(problem.contains("`book`") && problem.contains("`keep`"), "{problem}");
         node.publish(&["1"]);
         save(&node, "small");
         assert_eq!(node.replication().wait(LONG, |status| status.problem.is_none()).problem, None);
+
+        // The remedy works on a log that exists.
+        save(&node, &state);
+        node.kill();
+        server.keep = 1 << 20;
+        node.resume(&server);
+        node.wait_to_lead();
+        check_state(&Node::start(&server, &scratch, "b", Consistency::Quorum), &state, 1);
     });
 }
 

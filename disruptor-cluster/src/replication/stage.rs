@@ -1,0 +1,98 @@
+//! A replicated stream as a stage of a declared pipeline.
+
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence, Stream};
+use disruptor_journal::{BoxError, Encode, EncodeBuffer};
+use disruptor_runtime::{Fatal, Handler, HandlerResult};
+
+/// The pause before another try when the stream's ring is full.
+const PAUSE: Duration = Duration::from_micros(100);
+
+/// A stage that publishes the events of a pipeline to a stream. Later stages see a batch once the stream has
+/// committed it, as its [`Consistency`](super::Consistency) says.
+///
+/// Every error is [`Fatal`], so the pipeline ends when this node no longer leads. `docs/replication.md` has a
+/// whole program.
+#[derive(Debug)]
+pub struct Replicate {
+    publisher: Publisher,
+    /// The most events that the stream takes at a time.
+    ring: usize,
+    limit: Duration,
+    buffer: EncodeBuffer,
+    /// The encoded events of the batch, and the end of each.
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+    /// The pipeline's sequence after the last event that was taken. A retry brings earlier ones again.
+    next: Sequence,
+}
+
+impl Replicate {
+    /// Creates the stage for a stream that this node [leads](super::Host::lead).
+    #[must_use]
+    pub fn new(stream: &Stream) -> Self {
+        Self {
+            publisher: stream.publisher(),
+            ring: stream.ring_size(),
+            limit: Duration::from_secs(30),
+            buffer: EncodeBuffer::new(),
+            bytes: Vec::new(),
+            ends: Vec::new(),
+            next: 0,
+        }
+    }
+
+    /// Sets how long events may wait for their commit before the stage fails. The default is 30 s.
+    #[must_use]
+    pub fn within(self, limit: Duration) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Publishes the events that were taken, and waits until they are committed.
+    fn commit(&mut self) -> Result<(), BoxError> {
+        let (start, limit) = (Instant::now(), self.limit);
+        let late = || {
+            format!(
+                "events weren't committed in {limit:?}, but may still be: see `problem` in the replication's status"
+            )
+        };
+        let receipt = loop {
+            let mut begin = 0;
+            let message = |end: &usize| Message::new(&self.bytes[std::mem::replace(&mut begin, *end)..*end]);
+            match self.publisher.try_publish_batch(self.ends.iter().map(message)) {
+                Err(PublishError::Full) if start.elapsed() >= limit => return Err(late().into()),
+                Err(PublishError::Full) => std::thread::sleep(PAUSE),
+                published => break published?,
+            }
+        };
+        self.bytes.clear();
+        self.ends.clear();
+        match receipt.wait_within(limit.saturating_sub(start.elapsed())) {
+            Ok(_) => Ok(()),
+            Err(CommitError::Timeout) => Err(late().into()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl<E: Encode> Handler<E> for Replicate {
+    fn on_start(&mut self) {
+        // A pipeline's sequences begin at 0, and one that has failed may have left events here.
+        self.next = 0;
+        self.bytes.clear();
+        self.ends.clear();
+    }
+
+    fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
+        if sequence >= self.next {
+            self.bytes.extend_from_slice(self.buffer.encode(event).map_err(Fatal::new)?);
+            self.ends.push(self.bytes.len());
+            self.next = sequence + 1;
+        }
+        if end_of_batch || self.ends.len() == self.ring {
+            self.commit().map_err(Fatal::new)?;
+        }
+        Ok(())
+    }
+}
