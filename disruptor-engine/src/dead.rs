@@ -44,7 +44,8 @@ impl DeadLetter<'_> {
     /// # Errors
     /// As [`Publisher::publish`].
     pub fn send_again(&self, message: Message<'_>, to: &mut Publisher) -> Result<Receipt, PublishError> {
-        let id = format!("dead/{}/{}", self.consumer, self.number);
+        // Not the letter's number, which another copy of the stream gives to another letter.
+        let id = format!("dead/{}/event-{}", self.consumer, self.event.sequence);
         to.publish(message.id(&id))
     }
 }

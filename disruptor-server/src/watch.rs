@@ -58,12 +58,13 @@ impl Past {
         let copies = pipelines.cluster().map(|cluster| look_at_cluster(&cluster, &mut observed));
         for hosted in pipelines.list() {
             let status = hosted.pipeline.status();
+            // Dead letters stay with the server that has led.
+            if let Some(letters) = hosted.settled.open_letters(hosted.pipeline.stream()) {
+                observed.letters.insert(status.name.clone(), letters);
+            }
             // Stages run on the server that leads the pipeline, which has their alerts.
             if copies.as_ref().is_some_and(|copies| copies.contains(&status.name)) {
                 continue;
-            }
-            if let Some(letters) = hosted.settled.open_letters(hosted.pipeline.stream()) {
-                observed.letters.insert(status.name.clone(), letters);
             }
             for (name, stage) in &hosted.pipeline.definition().stages {
                 if let StageDefinition::Http(stage) = stage {

@@ -130,6 +130,56 @@ fn pipelines_have_copies_that_take_over() {
 }
 
 #[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn dead_letters_of_two_leaders_are_not_mixed_up() {
+    within("dead letters of two leaders are not mixed up", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = Nats::start(scratch.path());
+        let (first, gossip) = start(&nats, scratch.path(), "a", None);
+        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+        let (a, b) = (first.address(), second.address());
+        let definition =
+            r#"{"name": "orders", "consistency": "quorum", "stages": {"double": {"map": ". * 2"}}}"#;
+        call(a, "POST /api/v1/disruptor", &[], definition).expect(201);
+        wait(b, |cluster| cluster["pipelines"][0]["leader"].is_string());
+        let promote =
+            |server| call(server, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").expect(200);
+        for server in [a, b] {
+            promote(server);
+            call(server, "POST /api/v1/disruptor/orders/events?until=double", &[], "{}").expect(200);
+        }
+
+        // Each server has a letter with the number 0.
+        wait(a, |cluster| cluster["pipelines"][0]["leader"] == "b");
+        let alerts = call(a, "GET /api/v1/alerts", &[], "").expect(200).json();
+        assert!(
+            alerts.as_array().expect("a list").iter().any(|alert| alert["kind"] == "dead_letters"),
+            "{alerts}"
+        );
+        let send = |server| call(server, "POST /api/v1/disruptor/orders/dead/0", &[], "21");
+        send(a).expect(409);
+        assert_eq!(send(b).expect(200).json()["sequence"], 2);
+        promote(a);
+        assert_eq!(send(a).expect(200).json()["sequence"], 3);
+        second.stop(Duration::from_secs(30)).expect("stopped");
+        first.stop(Duration::from_secs(30)).expect("stopped");
+    });
+}
+
+#[test]
+fn intervals_of_gossip_are_checked_at_the_start() {
+    for setting in ["probe_interval", "gossip_interval", "suspicion"] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = format!("nats://127.0.0.1:{}", free_port());
+        let settings = serde_json::json!({"bind": "127.0.0.1:0", "nats": [nats], setting: "0 s"});
+        let settings = serde_json::from_value(settings).expect("they are settings");
+        let started = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
+        let error = started.map(drop).expect_err("it is too short").to_string();
+        assert!(error.contains(setting), "{error}");
+    }
+}
+
+#[test]
 fn a_replicated_pipeline_needs_a_cluster() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("started");

@@ -190,9 +190,9 @@ impl Alerts {
                     found.push(((kind, Some(name.clone()), Some(stage.name.clone())), finding));
                 }
             }
-            if let Some(letters) = observed.letters.get(name).filter(|letters| letters.count > 0) {
-                found.push(((AlertKind::DeadLetters, Some(name.clone()), None), rules::dead(letters)));
-            }
+        }
+        for (name, letters) in observed.letters.iter().filter(|(_, letters)| letters.count > 0) {
+            found.push(((AlertKind::DeadLetters, Some(name.clone()), None), rules::dead(letters)));
         }
         seen.since.retain(|subject, _| found.iter().any(|(known, _)| known == subject));
         let mut alerts: Vec<_> = found

@@ -73,6 +73,15 @@ impl Cluster {
         if let Some(address) = settings.advertise {
             gossip = gossip.advertise(address);
         }
+        if let Some(time) = settings.probe_interval {
+            gossip = gossip.probe_interval(time.0);
+        }
+        if let Some(time) = settings.gossip_interval {
+            gossip = gossip.gossip_interval(time.0);
+        }
+        if let Some(time) = settings.suspicion {
+            gossip = gossip.suspicion(time.0);
+        }
         let mut nats = disruptor_cluster::Settings { node, url, ..Default::default() };
         if let Some(name) = &settings.name {
             nats.cluster.clone_from(name);
@@ -170,14 +179,20 @@ impl Cluster {
 
     /// Makes this server the leader of a pipeline. Returns `None` if that isn't replicated.
     pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
-        // The lock isn't held meanwhile, so that others can look at the pipelines.
-        let deadline = Instant::now() + limit;
+        let start = Instant::now();
+        let mut asked: Option<Instant> = None;
+        // Every request that publishes takes the lock, so it isn't held while this waits.
         loop {
-            let step = Duration::from_millis(100).min(deadline.saturating_duration_since(Instant::now()));
-            let result = lock(&self.replicated).get(name)?.replication.promote(step);
-            if result.is_ok() || Instant::now() >= deadline {
+            // The node forgets the wish when it opens its copy again.
+            if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
+                asked = Some(Instant::now());
+                lock(&self.replicated).get(name)?.replication.ask_to_lead(INTERVAL);
+            }
+            let result = self.status(name)?.promoted(limit);
+            if result.is_ok() || start.elapsed() >= limit {
                 return Some(result);
             }
+            thread::sleep(Duration::from_millis(2));
         }
     }
 

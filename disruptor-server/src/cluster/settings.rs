@@ -28,6 +28,12 @@ pub struct ClusterSettings {
     /// The secrets that encrypt gossip, at least 16 bytes each. The first encrypts, and all are understood, so
     /// that a secret can be changed without a stop. Gossip beyond this machine needs one.
     pub secrets: Vec<Secret>,
+    /// How often this server checks that another one lives. The default is 1 s.
+    pub probe_interval: Option<TimeSpan>,
+    /// How often it sends news to others. The default is 200 ms.
+    pub gossip_interval: Option<TimeSpan>,
+    /// How long a server that missed a check has time to object before it counts as down. The default is 5 s.
+    pub suspicion: Option<TimeSpan>,
     /// The addresses of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`.
     pub nats: Vec<String>,
     /// The address at which clients and other servers reach this one. The default is made of `server.bind`.
@@ -53,6 +59,9 @@ impl ClusterSettings {
             advertise: self.advertise.or(other.advertise),
             seeds: all(self.seeds, other.seeds),
             secrets: if self.secrets.is_empty() { other.secrets } else { self.secrets },
+            probe_interval: self.probe_interval.or(other.probe_interval),
+            gossip_interval: self.gossip_interval.or(other.gossip_interval),
+            suspicion: self.suspicion.or(other.suspicion),
             nats: all(self.nats, other.nats),
             url: self.url.or(other.url),
             lease: self.lease.or(other.lease),

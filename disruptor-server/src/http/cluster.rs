@@ -88,7 +88,7 @@ struct CopyDetails {
     leader: Option<String>,
     /// The address at which clients reach that server.
     url: Option<String>,
-    /// The number of the present leader. It rises with each.
+    /// It rises with each leader, and when a leader has to send events again.
     epoch: u64,
     /// What the server that answers does.
     role: CopyRole,
@@ -290,10 +290,16 @@ pub(super) fn redirect<B>(app: &App, request: &Request<B>) -> Option<Response> {
         return None;
     }
     // Creating, changing and deleting a pipeline works on every server.
-    let (name, _) = request.uri().path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
+    let (name, rest) = request.uri().path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
     let status = cluster.status(name)?;
     if status.role == Role::Leader {
         return None;
+    }
+    // Each server numbers its own dead letters, so the leader would take another one.
+    if rest.starts_with("dead/") {
+        let failure = Failure::new(StatusCode::CONFLICT, "only the leader can send its dead letters again")
+            .help(format!("let this server lead with `disruptor cluster promote {name}`, and ask again"));
+        return (request.method() == Method::POST).then(|| failure.into_response());
     }
     let path = request.uri().path_and_query().map_or("", |path| path.as_str());
     let leader = status.leader.filter(|leader| leader != cluster.node());

@@ -151,6 +151,7 @@ impl From<PublishError> for Failure {
             PublishError::Unavailable { reason } => {
                 Self::later(format!("the pipeline's journal can't be written now: {reason}"))
             }
+            PublishError::Standby => Self::later("this server doesn't lead the pipeline now"),
             PublishError::Closed => closed(),
             PublishError::TooLarge { bytes, most } => Self::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
