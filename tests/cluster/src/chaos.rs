@@ -18,7 +18,7 @@ const RECOVERY: Duration = Duration::from_secs(120);
 
 /// Breaks a cluster as `seed` says, and returns whether it kept its promises.
 pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
-    let client = begin(servers, "quorum")?;
+    let client = begin(servers, "quorum", "all")?;
     let start = Instant::now();
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());
     log(&format!("seed {seed}: {} s of faults", length.as_secs()));
@@ -114,12 +114,12 @@ fn final_events(client: &Client, history: &History) -> io::Result<Vec<(String, E
 }
 
 /// Waits until the servers work, and creates the pipeline.
-pub(crate) fn begin(servers: &mut Servers, consistency: &str) -> io::Result<Client> {
+pub(crate) fn begin(servers: &mut Servers, consistency: &str, retention: &str) -> io::Result<Client> {
     let client = Client::new(servers.access(), Duration::from_secs(30));
     let mut ended = Vec::new();
     wait("the cluster to begin", || {
         ended = servers.ended().map_err(|error| error.to_string())?;
-        if ended.is_empty() { client.create(consistency) } else { Ok(()) }
+        if ended.is_empty() { client.create(consistency, retention) } else { Ok(()) }
     })?;
     match ended.first() {
         None => Ok(client),

@@ -98,8 +98,9 @@ impl Client {
     }
 
     /// Creates the pipeline, on all nodes unless it is local. Returns an error text if a node still can't be used.
-    pub(crate) fn create(&self, consistency: &str) -> Result<(), String> {
-        let definition = format!(r#"{{"name": "orders", "consistency": "{consistency}"}}"#);
+    pub(crate) fn create(&self, consistency: &str, retention: &str) -> Result<(), String> {
+        let definition =
+            format!(r#"{{"name": "orders", "consistency": "{consistency}", "retention": "{retention}"}}"#);
         let mut answer =
             self.post(0, "/api/v1/disruptor", None, &definition).map_err(|error| error.to_string())?;
         // 409: an earlier attempt created it.

@@ -8,14 +8,12 @@ use std::time::{Duration, Instant};
 
 use crate::chaos::{begin, wait};
 use crate::client::{Answer, Client};
-use crate::network::{Host, Hosts};
 use crate::plan::Fault;
 use crate::servers::Servers;
 
-/// Ends the leader `times` times, and prints how long nothing was acknowledged. With `machine`, its machine
-/// loses its power, and takes a nats-server along.
-pub(crate) fn run(servers: &mut Servers, times: usize, machine: bool) -> io::Result<bool> {
-    let client = begin(servers, "quorum")?;
+/// Begins the fault for the present leader `times` times, and prints how long nothing was acknowledged.
+pub(crate) fn run(servers: &mut Servers, times: usize, fault: impl Fn(usize) -> Fault) -> io::Result<bool> {
+    let client = begin(servers, "quorum", "all")?;
     let mut gaps = Vec::new();
     for time in 0..times {
         let mut leader = 0;
@@ -23,9 +21,7 @@ pub(crate) fn run(servers: &mut Servers, times: usize, machine: bool) -> io::Res
             leader = settled(&client)?;
             Ok(())
         })?;
-        let hosts = [Host::NODES[leader], Host::NATS[leader]];
-        let fault =
-            if machine { Fault::PowerOff(Hosts::new(hosts)) } else { Fault::Kill(Hosts::new([hosts[0]])) };
+        let fault = fault(leader);
         let gap = measure(servers, leader, time, &fault)?;
         println!("{:3}  {fault}: {:.2} s", time + 1, gap.as_secs_f64());
         gaps.push(gap);

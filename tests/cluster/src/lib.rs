@@ -6,6 +6,7 @@
 mod chaos;
 mod check;
 mod client;
+mod cores;
 mod failover;
 mod inject;
 mod load;
@@ -20,7 +21,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use network::Network;
+use network::{Host, Hosts, Network};
+use plan::Fault;
 use servers::{Programs, Servers};
 
 /// Breaks a cluster of three `disruptor` nodes and three nats-servers, and checks what it promises
@@ -52,18 +54,12 @@ enum Task {
         /// Let the leader's machine lose its power, with its nats-server
         #[arg(long)]
         machine: bool,
+        /// Lose nothing, and promote another node
+        #[arg(long, conflicts_with = "machine")]
+        handover: bool,
     },
     /// Measure how many events a second a pipeline takes in batches
-    Speed {
-        /// The consistency of the pipeline: `local`, `async` or `quorum`
-        consistency: String,
-        /// How many clients publish
-        #[arg(long, default_value_t = 16)]
-        clients: usize,
-        /// How long to publish, in seconds
-        #[arg(long, default_value_t = 10)]
-        seconds: u64,
-    },
+    Speed(speed::Options),
 }
 
 /// Runs the command of the arguments.
@@ -85,15 +81,18 @@ fn run(Arguments { command, programs }: Arguments) -> io::Result<bool> {
             let mut servers = Servers::start(programs, Some(Network::new(seed)?))?;
             chaos::run(&mut servers, seed, Duration::from_secs(seconds))
         }
-        Task::Failover { times, machine } => {
+        Task::Failover { times, machine, handover } => {
             let mut servers = Servers::start(programs, Some(Network::new(0)?))?;
-            failover::run(&mut servers, times, machine)
+            failover::run(&mut servers, times, |leader| match (machine, handover) {
+                (true, _) => Fault::PowerOff(Hosts::new([Host::NODES[leader], Host::NATS[leader]])),
+                (_, true) => Fault::Promote(Host::NODES[(leader + 1) % 3]),
+                _ => Fault::Kill(Hosts::new([Host::NODES[leader]])),
+            })
         }
         // Without a network of its own, whose packets would take processor time.
-        Task::Speed { consistency, clients, seconds } => {
+        Task::Speed(options) => {
             network::enable_loopback()?;
-            let mut servers = Servers::start(programs, None)?;
-            speed::run(&mut servers, &consistency, clients, Duration::from_secs(seconds))
+            speed::run(&programs, &options).map(|()| true)
         }
     }
 }

@@ -26,7 +26,10 @@ pub(crate) struct Programs {
     nats_server: PathBuf,
     /// Where to put logs and data
     #[arg(long, global = true, default_value = "target/cluster")]
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
+    /// What JetStream keeps of the pipeline. With little, nodes that were away need snapshots
+    #[arg(long, global = true, default_value = "1 GiB")]
+    keep: String,
 }
 
 /// How clients reach the nodes.
@@ -89,7 +92,8 @@ impl Servers {
     fn configure(&self, token: &Value) -> io::Result<()> {
         let directory = &self.programs.directory;
         let secret = "no secret: this cluster has a network of its own";
-        let config = json!({"server": {"tokens": [token], "cluster": {"secrets": [secret]}}});
+        let cluster = json!({"secrets": [secret], "keep": self.programs.keep});
+        let config = json!({"server": {"tokens": [token], "cluster": cluster}});
         fs::write(directory.join("disruptor.json"), config.to_string())?;
         let routes = Host::NATS.map(|nats| format!("nats://{}", self.address(nats, 6_222)));
         for nats in Host::NATS {
@@ -187,13 +191,16 @@ impl Servers {
         Ok(())
     }
 
+    /// Returns the process of each server that runs.
+    pub(crate) fn processes(&self) -> impl Iterator<Item = (Host, Pid)> {
+        self.running.iter().map(|(host, child)| (*host, Pid::from_raw(child.id().cast_signed())))
+    }
+
     /// Returns the processor time that each server has taken so far.
     pub(crate) fn processor_times(&self) -> io::Result<Vec<(Host, Duration)>> {
-        let time = |(host, child): &(Host, Child)| {
-            let clock = clock_getcpuclockid(Pid::from_raw(child.id().cast_signed()))?;
-            Ok((*host, clock.now()?.into()))
-        };
-        self.running.iter().map(time).collect()
+        self.processes()
+            .map(|(host, process)| Ok((host, clock_getcpuclockid(process)?.now()?.into())))
+            .collect()
     }
 
     /// Returns the servers that have ended by themselves since the last call, and starts them again.

@@ -1,72 +1,138 @@
 //! The speed of batches, for each kind of consistency.
 
-use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, io, thread};
 
 use crate::chaos::{begin, wait};
 use crate::client::{Answer, Client};
-use crate::servers::Servers;
+use crate::cores::Cores;
+use crate::network::{Host, Hosts};
+use crate::servers::{Programs, Servers};
 
 /// Events in a request.
 const BATCH: usize = 1_000;
 
-/// The time before the measurement, in which connections and files grow.
-const WARM_UP: Duration = Duration::from_secs(2);
-
-/// Publishes batches of events with 128 bytes for some seconds. Prints how many are acknowledged, and what each
-/// of them costs.
-pub(crate) fn run(
-    servers: &mut Servers,
-    consistency: &str,
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// The kinds of consistency, which take turns
+    #[arg(required = true, value_parser = ["local", "async", "quorum"])]
+    consistency: Vec<String>,
+    /// How many turns each has, with new servers
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// How many clients publish
+    #[arg(long, default_value_t = 16)]
     clients: usize,
-    length: Duration,
-) -> io::Result<bool> {
-    let client = begin(servers, consistency)?;
-    let mut leader = 0;
-    // A local pipeline is only where it was created.
-    if consistency != "local" {
-        wait("a leader", || {
-            leader = client.leader(0).ok_or("there is none")?.0;
-            Ok(())
-        })?;
-    }
-    let body = batch();
-    let published = AtomicU64::new(0);
-    let end = Instant::now() + WARM_UP + length;
-    let (events, time, before, after) = thread::scope(|scope| {
-        let mut publishers = Vec::new();
-        for _ in 0..clients {
-            publishers.push(scope.spawn(|| {
-                let client = Client::new(servers.access(), Duration::from_secs(30));
-                while Instant::now() < end {
-                    match client.try_publish(leader, "", &body) {
-                        Answer::Acknowledged(_) => drop(published.fetch_add(BATCH as u64, Ordering::Relaxed)),
-                        other => return Err(io::Error::other(format!("a request failed: {other:?}"))),
-                    }
-                }
-                Ok(())
-            }));
+    /// The seconds before the measurement, in which connections and files grow
+    #[arg(long, default_value_t = 2)]
+    warm_up: u64,
+    /// How long to measure, in seconds
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Which events the nodes keep
+    #[arg(long, default_value = "all")]
+    retention: String,
+    /// How many standbys run
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(..=2))]
+    standbys: u8,
+    /// Give half of the cores to the leader's pipeline and the clients, and the others to all that copies
+    #[arg(long)]
+    apart: bool,
+    /// A directory on another disk, for the data of all servers but the leader
+    #[arg(long)]
+    other_disk: Option<PathBuf>,
+}
+
+/// Prints the median rate of each consistency, and the median of its ratios to the first one.
+pub(crate) fn run(programs: &Programs, options: &Options) -> io::Result<()> {
+    let mut rates = vec![Vec::new(); options.consistency.len()];
+    for _ in 0..options.rounds {
+        for (consistency, rates) in options.consistency.iter().zip(&mut rates) {
+            // On a thread of its own, so that the next servers begin with all cores.
+            let turn = || turn(programs, options, consistency);
+            rates.push(thread::scope(|scope| scope.spawn(turn).join().expect("no panic"))?);
         }
-        thread::sleep(WARM_UP);
-        let (first, start, before) =
-            (published.load(Ordering::Relaxed), Instant::now(), servers.processor_times());
-        thread::sleep(length);
-        let events = published.load(Ordering::Relaxed) - first;
-        let result = (events as f64, start.elapsed().as_secs_f64(), before?, servers.processor_times()?);
-        publishers.into_iter().try_for_each(|publisher| publisher.join().expect("no panic"))?;
-        io::Result::Ok(result)
-    })?;
-    println!(
-        "{consistency}: {:.2} M events of 128 bytes a second, from {clients} clients in batches of {BATCH}",
-        events / time / 1e6
-    );
-    for ((host, before), (_, after)) in before.into_iter().zip(after) {
-        let each = (after - before).as_nanos() as f64 / events;
-        println!("{host}: {each:5.0} ns of processor time for each event");
     }
-    Ok(true)
+    for (consistency, own) in options.consistency.iter().zip(&rates) {
+        let ratio = median(own.iter().zip(&rates[0]).map(|(own, first)| own / first).collect());
+        let (rate, first) = (median(own.clone()), &options.consistency[0]);
+        println!("median of {consistency}: {rate:.2} M events of 128 bytes a second, {ratio:.2} of {first}");
+    }
+    Ok(())
+}
+
+fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_unstable_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
+
+/// Starts a cluster that the first node leads, measures it, and removes it.
+fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result<f64> {
+    let [leader, standbys @ ..] = Host::NODES;
+    let other_disk = options.other_disk.as_ref().map(tempfile::tempdir_in).transpose()?;
+    fs::create_dir_all(&programs.directory)?;
+    if let Some(disk) = &other_disk {
+        for name in standbys.iter().chain(&Host::NATS).map(Host::to_string) {
+            fs::create_dir(disk.path().join(&name))?;
+            std::os::unix::fs::symlink(disk.path().join(&name), programs.directory.join(&name))?;
+        }
+    }
+    let mut servers = Servers::start(programs.clone(), None)?;
+    let client = begin(&mut servers, consistency, &options.retention)?;
+    if consistency != "local" {
+        wait("the first node to lead", || client.promote(0))?;
+    }
+    servers.kill(Hosts::new(standbys.into_iter().skip(options.standbys.into())))?;
+    if options.apart {
+        Cores::new()?.divide(&servers, leader)?;
+    }
+    let rate = measure(&servers, &client, options, consistency)?;
+    drop(servers);
+    for host in Host::NODES.into_iter().chain(Host::NATS) {
+        fs::remove_dir_all(programs.directory.join(host.to_string()))?;
+    }
+    Ok(rate)
+}
+
+/// Returns how many million events are acknowledged in a second. Prints what each costs, and how far the
+/// copies are behind at the end.
+fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &str) -> io::Result<f64> {
+    let (warm_up, length) = (Duration::from_secs(options.warm_up), Duration::from_secs(options.seconds));
+    let (body, end) = (batch(), Instant::now() + warm_up + length);
+    // Relaxed: it is only a count.
+    let published = AtomicU64::new(0);
+    let publish = || {
+        let client = Client::new(servers.access(), Duration::from_secs(30));
+        while Instant::now() < end {
+            match client.try_publish(0, "", &body) {
+                Answer::Acknowledged(_) => drop(published.fetch_add(BATCH as u64, Ordering::Relaxed)),
+                other => return Err(io::Error::other(format!("a request failed: {other:?}"))),
+            }
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let publishers: Vec<_> = (0..options.clients).map(|_| scope.spawn(publish)).collect();
+        thread::sleep(warm_up);
+        let (first, start, before) =
+            (published.load(Ordering::Relaxed), Instant::now(), servers.processor_times()?);
+        thread::sleep(length);
+        let (last, time, after) =
+            (published.load(Ordering::Relaxed), start.elapsed(), servers.processor_times()?);
+        let copied = (0..3).filter_map(|node| client.cluster(node)?["pipelines"][0]["next"].as_u64()).min();
+        publishers.into_iter().try_for_each(|publisher| publisher.join().expect("no panic"))?;
+        let events = (last - first) as f64;
+        let rate = events / time.as_secs_f64() / 1e6;
+        print!("{consistency}: {rate:.2} M/s; ns of processor time for each event:");
+        for ((host, before), (_, after)) in before.into_iter().zip(after) {
+            print!(" {host} {:.0}", (after - before).as_nanos() as f64 / events);
+        }
+        let behind = copied.map(|next| format!("; the last copy lacks {} events", last.saturating_sub(next)));
+        println!("{}", behind.unwrap_or_default());
+        Ok(rate)
+    })
 }
 
 /// Returns a request with different orders, which compress as such data does.
