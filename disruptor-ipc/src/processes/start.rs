@@ -161,8 +161,10 @@ fn resumes(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
         if ring.has_ended() || segment.is_alone() && (options.discard || unhandled.is_none()) {
             return Ok(false);
         }
-        // Without events, the stages of other processes are about to end.
-        if unhandled.is_some() || differs.is_some() || begun.elapsed() > HAND_OVER {
+        // Without events, the stages of other processes are about to end. And an inspector that has the ring
+        // open for a moment must not keep it from being discarded.
+        let stays = !options.discard && (unhandled.is_some() || differs.is_some());
+        if stays || begun.elapsed() > HAND_OVER {
             break unhandled;
         }
         thread::sleep(LOOK);
