@@ -74,7 +74,7 @@ impl Backlog {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }
 
-    /// Puts a record that didn't arrive before all others.
+    /// Returns a lost record to the front of the backlog.
     pub(super) fn put_back(&mut self, record: Record) {
         self.records.push_front(record);
     }

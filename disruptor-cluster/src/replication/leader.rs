@@ -32,7 +32,7 @@ const ON_THEIR_WAY: usize = 16 << 20;
 /// The records that can be on their way.
 const FLIGHTS: usize = 64;
 
-/// With so many records of events on their way, a small one waits for an answer, so that more events join it.
+/// The number of unanswered records of events after which the leader sends only full ones.
 /// NATS servers and standbys take nearly as long for a small record as for a large one.
 const EAGER: usize = 2;
 

@@ -40,12 +40,12 @@ impl Place {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Whether the last leader has this copy.
+    /// Whether the log names this node as its last leader.
     pub(crate) fn is_leader(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance)
     }
 
-    /// Whether the next record of the log counts, which was written in this epoch. A late one doesn't. Nor do
+    /// Whether the next record of the log counts, given the epoch in its header. A late one doesn't. Nor do
     /// those behind it: it may have taken the number of the record that they continue.
     pub(crate) fn counts(&self, record: &Record, epoch: Option<u64>) -> bool {
         matches!(record, Record::Leader(_))

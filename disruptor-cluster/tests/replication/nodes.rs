@@ -118,7 +118,7 @@ impl Node {
         receipt.wait().expect("committed");
     }
 
-    /// Publishes so many events of 8 KiB, which can't be compressed.
+    /// Publishes `count` events of 8 KiB. They are random, so compression doesn't shrink them.
     pub(crate) fn publish_random(&self, count: usize) {
         for _ in 0..count {
             self.publish(&[&random(8 << 10)]);
