@@ -4,7 +4,9 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::Stream;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A nats-server with JetStream on loopback. It ends with this value.
@@ -35,9 +37,7 @@ impl Server {
     pub(crate) fn write_late(&self, epoch: u64, record: &'static [u8]) {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         runtime.block_on(async {
-            let client = async_nats::connect(self.url()).await.expect("connected");
-            let context = async_nats::jetstream::new(client);
-            let log = context.get_stream("disruptor-disruptor-orders-1").await.expect("there is a log");
+            let (context, log) = self.open_log().await;
             let message = PublishMessage::build()
                 .payload(record.into())
                 .header("Disruptor-Epoch", epoch.to_string().as_str())
@@ -45,6 +45,19 @@ impl Server {
             let sent = context.send_publish("disruptor.disruptor.orders.log.1", message).await.expect("sent");
             sent.await.expect("it fits");
         });
+    }
+
+    /// Returns the bytes that the log of `orders` may have.
+    pub(crate) fn log_limit(&self) -> i64 {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        runtime.block_on(self.open_log()).1.cached_info().config.max_bytes
+    }
+
+    async fn open_log(&self) -> (Context, Stream) {
+        let client = async_nats::connect(self.url()).await.expect("connected");
+        let context = async_nats::jetstream::new(client);
+        let log = context.get_stream("disruptor-disruptor-orders-1").await.expect("there is a log");
+        (context, log)
     }
 
     /// Stops the server during this call, so that messages for it pile up.
