@@ -173,6 +173,8 @@ impl Leading<'_> {
                 let has_arrived =
                     self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
                 if has_arrived {
+                    // The next leader may begin before this node has closed its files.
+                    self.node.tell(|status| status.role = Role::Standby);
                     let message = self.encoder.record(&Record::Handover { to: to.clone() });
                     self.send(message, Content::Handover).await;
                 } else if Instant::now() >= *until {
@@ -207,6 +209,7 @@ impl Leading<'_> {
                 && !self.has_all
                 && (self.event_flights() < EAGER || self.has_full_record());
             let pause = if self.beaten.1 == self.place.log { interval } else { SHORTEST };
+            let hands_over = self.end.is_some() && self.has_all;
             tokio::select! {
                 answer = first_answer(&mut self.flights), if !self.is_lost => {
                     if self.arrive(answer)? {
@@ -230,7 +233,8 @@ impl Leading<'_> {
                     self.is_lost |= beat.is_some_and(|beat| beat.epoch > self.place.epoch());
                 }
                 ask = asks.next() => self.answer(ask, &mut asks, stream).await?,
-                command = self.node.commands.recv() => match command {
+                // Commands that come at the end of a handover are left for the standby.
+                command = self.node.commands.recv(), if !hands_over => match command {
                     Some(Command::Promote(_)) => {}
                     Some(Command::Stop(limit)) => self.begin_end(None, limit, stream),
                     None => return Ok(Next::Stop),
