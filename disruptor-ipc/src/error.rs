@@ -89,6 +89,17 @@ pub enum Error {
         /// The field.
         field: String,
     },
+    /// [`OnDeath::Skip`](crate::OnDeath::Skip) was chosen for a stage that writes to events.
+    #[error(
+        "stage `{stage}` can't be skipped: it writes (`{access}`), and its death could leave an event half \
+         written; choose `OnDeath::Hold` or `OnDeath::End`"
+    )]
+    SkipsWriter {
+        /// The stage.
+        stage: String,
+        /// The first entry of its access list that writes.
+        access: String,
+    },
     /// The process of a tap has died.
     #[error("tap `{tap}`: its process {pid} has died; start it again, and open a new observer")]
     TapDied {

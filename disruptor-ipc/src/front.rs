@@ -13,13 +13,11 @@ use disruptor_runtime::Sequence;
 use disruptor_runtime::processes::{FailureText, Futex, Layout};
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::{Shareable as _, Text};
+use crate::{OnDeath, Shareable as _, Text};
 
 /// The size of the pages that processes can share.
 pub(crate) const PAGE: usize = 4096;
 const MAGIC: [u8; 8] = *b"disrupt\n";
-/// Raise this whenever the layout of the file, or of the runtime's words, changes.
-const VERSION: u32 = 1;
 
 /// The state of a ring, which only ever rises.
 pub(crate) const CLOSING: u32 = 1;
@@ -72,7 +70,7 @@ pub(crate) struct Seat {
     pub(crate) pid: AtomicU32,
     /// A [`SeatState`].
     pub(crate) state: AtomicU32,
-    /// An [`OnDeath`](crate::OnDeath).
+    /// An [`OnDeath`].
     pub(crate) on_death: AtomicU32,
     /// Not 0 if a process wants the seat that another one keeps for a dead process.
     pub(crate) wanted: AtomicU32,
@@ -101,6 +99,13 @@ impl Seat {
         }
     }
 
+    /// Returns what happens when the seat's process dies.
+    pub(crate) fn on_death(&self) -> OnDeath {
+        // Relaxed: it was written before the ring got its name.
+        let declared = self.on_death.load(Ordering::Relaxed);
+        [OnDeath::Skip, OnDeath::End].into_iter().find(|then| *then as u32 == declared).unwrap_or_default()
+    }
+
     pub(crate) fn set(&self, state: SeatState) {
         // Release: pairs with `state`.
         self.state.store(state as u32, Ordering::Release);
@@ -115,6 +120,16 @@ pub(crate) enum Kind {
     Ring = 0,
     /// Copies of events, for observers.
     Tap = 1,
+}
+
+impl Kind {
+    /// Raise this whenever the layout of the file, or of the runtime's words, changes.
+    const fn version(self) -> u32 {
+        match self {
+            Self::Ring => 1,
+            Self::Tap => 2,
+        }
+    }
 }
 
 /// What a new ring is made for.
@@ -151,7 +166,7 @@ impl Front {
         unsafe {
             let header = place.cast::<Header>();
             (&raw mut (*header).magic).write(MAGIC);
-            (&raw mut (*header).version).write(VERSION);
+            (&raw mut (*header).version).write(parts.kind.version());
             (&raw mut (*header).kind).write(parts.kind as u32);
             (&raw mut (*header).seats).write(parts.seats as u32);
             (&raw mut (*header).text_bytes).write(parts.text.len());
@@ -191,13 +206,14 @@ impl Front {
         if magic != MAGIC {
             return Ok(Err("it doesn't begin like one"));
         }
-        if version != VERSION {
+        if found != kind as u32 {
+            return Ok(Err("it is the other of a ring and a tap"));
+        }
+        // Taps of version 1 have the same front, so they can be inspected and replaced. Observers refuse them.
+        if version != kind.version() && (kind, version) != (Kind::Tap, 1) {
             return Ok(Err(
                 "another version of disruptor-ipc has made it; use the same one, or remove the file",
             ));
-        }
-        if found != kind as u32 {
-            return Ok(Err("it is the other of a ring and a tap"));
         }
         let needed = (seats.checked_sub(1))
             .and_then(|stages| stages.checked_mul(marks)?.checked_mul(size_of::<u64>()))
@@ -213,6 +229,11 @@ impl Front {
     pub(crate) fn header(&self) -> &Header {
         // SAFETY: the mapping is that long, and begins with a header. What changes in it are atomics.
         unsafe { &*self.0.as_ptr().cast::<Header>() }
+    }
+
+    /// True if this version of the crate writes the same format.
+    pub(crate) fn is_current(&self) -> bool {
+        self.header().version == self.kind().version()
     }
 
     pub(crate) fn kind(&self) -> Kind {

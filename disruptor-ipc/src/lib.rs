@@ -41,6 +41,8 @@
 // The derive macro names this crate.
 extern crate self as disruptor_ipc;
 
+#[cfg(target_os = "linux")]
+mod claims;
 mod error;
 mod event;
 #[cfg(target_os = "linux")]

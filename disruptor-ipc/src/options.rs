@@ -13,6 +13,8 @@ pub enum OnDeath {
     Hold = 0,
     /// The pipeline goes on without the stage, and holds nothing back for it. When a process runs it again,
     /// it gets the events from then on. For the producer this is the same as [`Hold`](Self::Hold).
+    ///
+    /// Only a stage that doesn't write to events can be skipped. A skipped filter lets every event pass.
     Skip = 1,
     /// The pipeline ends with the failure [`Died`](crate::Died), as when a handler fails.
     End = 2,
@@ -63,7 +65,7 @@ impl Options {
         self
     }
 
-    /// Lets `attach` wait this long for the ring to be created.
+    /// Lets `attach` wait this long for the ring to be created, and an observer for its tap.
     pub fn wait(mut self, limit: Duration) -> Self {
         self.wait = Some(limit);
         self
@@ -73,6 +75,12 @@ impl Options {
     pub fn on_death(mut self, stage: impl Into<String>, then: OnDeath) -> Self {
         self.on_death.push((stage.into(), then));
         self
+    }
+
+    /// Returns what was last set for this stage.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn on_death_of(&self, name: &str) -> OnDeath {
+        self.on_death.iter().rev().find(|(stage, _)| stage == name).map_or(OnDeath::Hold, |(_, then)| *then)
     }
 
     /// Sets what happens when the process of the producer dies. Only `create` uses it, for a new ring.

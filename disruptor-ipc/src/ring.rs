@@ -157,7 +157,13 @@ impl Ring {
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()
-            && !self.owners().iter().any(|owner| owner.status.is_alive())
+            && !self.others().any(|owner| owner.status.is_alive())
+    }
+
+    /// Returns the owners of the parts that weren't taken through this handle.
+    pub(crate) fn others(&self) -> impl Iterator<Item = Owner> {
+        let seats = 0..self.segment.front.seats().len();
+        seats.filter(|seat| !self.segment.has(*seat)).map(|seat| self.segment.owner(seat))
     }
 
     /// True if every stage has ended.

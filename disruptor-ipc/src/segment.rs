@@ -1,6 +1,8 @@
 //! A ring's file in this process, with the parts of the ring that the process has.
 
-use std::collections::BTreeSet;
+mod seats;
+
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -8,18 +10,19 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process;
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::BoxError;
 use disruptor_runtime::processes::{self, FailureText, News};
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::error::{Died, Error, Owner, Status};
-use crate::front::{CLOSING, Front, HALTED, Kind, PAGE, Parts, Seat, SeatState};
+use self::seats::Before;
+pub(crate) use self::seats::is_stopped;
+use crate::error::{Died, Error};
+use crate::front::{CLOSING, Front, HALTED, Kind, PAGE, Parts, SeatState};
 use crate::locks::{self, MEMBERS, NAME};
 use crate::options::Options;
 use crate::processes::Reason;
@@ -30,8 +33,8 @@ pub(crate) const PREFIX: &str = "disruptor.";
 pub(crate) const TAP_PREFIX: &str = "disruptor-tap.";
 /// The producer's seat.
 pub(crate) const PRODUCER: usize = 0;
-/// How long another process may have locked the seat of a dead one before it says so in the seat's state.
-const LOOK_AT_A_DEATH: Duration = Duration::from_millis(50);
+/// How often a process looks for a ring that isn't there yet, or isn't free yet.
+pub(crate) const LOOK: Duration = Duration::from_millis(5);
 /// How long a process waits for another one that is about to leave a seat or the ring.
 pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
 
@@ -44,7 +47,8 @@ pub(crate) struct Segment {
     pub(crate) front: Arc<Front>,
     /// True if this process has made the file.
     pub(crate) is_new: bool,
-    mine: Mutex<BTreeSet<usize>>,
+    /// The seats of this process. Until it has started, each has what it said before.
+    mine: Mutex<BTreeMap<usize, Option<Before>>>,
     /// Where the pipeline's memory is mapped, while it is.
     memory: AtomicPtr<u8>,
 }
@@ -177,77 +181,6 @@ impl Segment {
         locks::lock(&self.file, MEMBERS).unwrap_or(false)
     }
 
-    pub(crate) fn seat(&self, seat: usize) -> &Seat {
-        &self.front.seats()[seat]
-    }
-
-    /// Takes a seat for this process. Fails if another living process has it.
-    pub(crate) fn take(&self, seat: usize) -> Result<(), Error> {
-        let begun = Instant::now();
-        while !self.try_take(seat, SeatState::Taken)? {
-            let held = self.seat(seat);
-            // Another process may just be looking at a death, or skips events for the dead one.
-            let is_kept = matches!(held.state(), SeatState::Skipped | SeatState::Dead)
-                || has_ended(held.pid.load(Ordering::Relaxed));
-            if begun.elapsed() > if is_kept { HAND_OVER } else { LOOK_AT_A_DEATH } {
-                return Err(Error::Owned { ring: self.name.clone(), owner: self.owner(seat) });
-            }
-            if is_kept {
-                held.wanted.store(1, Ordering::Relaxed);
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        self.seat(seat).wanted.store(0, Ordering::Relaxed);
-        self.front.header().news.raise();
-        Ok(())
-    }
-
-    /// Takes a seat that no living process has. Returns false if one has it.
-    pub(crate) fn try_take(&self, seat: usize, state: SeatState) -> Result<bool, Error> {
-        let locked = locks::lock(&self.file, seat).map_err(|source| self.refused("lock it", source))?;
-        if locked {
-            point("seat.locked");
-            self.mine().insert(seat);
-            if state == SeatState::Taken {
-                // Relaxed: `set` publishes it.
-                self.seat(seat).pid.store(process::id(), Ordering::Relaxed);
-            }
-            self.seat(seat).set(state);
-        }
-        Ok(locked)
-    }
-
-    /// Gives back a seat.
-    pub(crate) fn give_back(&self, seat: usize, state: SeatState) {
-        self.seat(seat).set(state);
-        self.mine().remove(&seat);
-        locks::release(&self.file, seat);
-    }
-
-    /// True if the process that had this seat has died.
-    pub(crate) fn is_dead(&self, seat: usize) -> bool {
-        matches!(self.seat(seat).state(), SeatState::Taken | SeatState::Skipped)
-            && !self.mine().contains(&seat)
-            && locks::is_locked(&self.file, seat).is_ok_and(|locked| !locked)
-    }
-
-    /// Returns the process that has a seat, or had it last.
-    pub(crate) fn owner(&self, seat: usize) -> Owner {
-        let words = self.seat(seat);
-        let (state, pid) = (words.state(), words.pid.load(Ordering::Relaxed));
-        let status = match state {
-            SeatState::Absent => Status::Absent,
-            SeatState::Left => Status::Left,
-            SeatState::Dead => Status::Dead,
-            _ if self.is_dead(seat) => Status::Dead,
-            SeatState::Skipped => Status::Skipped,
-            SeatState::Taken if is_stopped(pid) => Status::Stopped,
-            SeatState::Taken => Status::Alive,
-        };
-        let stage = seat.checked_sub(1).map(|word| self.label(word));
-        Owner { stage, pid, status }
-    }
-
     /// The stage with this progress word, and the number of the worker if there are several.
     fn stage(&self, word: usize) -> (&str, Option<usize>) {
         let mut first = 0;
@@ -297,6 +230,10 @@ impl Segment {
 
     /// Fails if the ring was made with another declaration than `here`.
     pub(crate) fn compare(&self, here: &str) -> Result<(), Error> {
+        if !self.front.is_current() {
+            let reason = "an older version of disruptor-ipc has made it; restart its program with this one";
+            return Err(Error::NotARing { file: self.path.clone(), reason });
+        }
         match difference(self.front.text(), here) {
             None => Ok(()),
             Some((there, here)) => Err(Error::Differs { ring: self.name.clone(), there, here }),
@@ -306,10 +243,6 @@ impl Segment {
     /// Returns the error for a file whose parts don't fit together.
     pub(crate) fn damaged(&self) -> Error {
         Error::NotARing { file: self.path.clone(), reason: "its size is wrong" }
-    }
-
-    fn mine(&self) -> std::sync::MutexGuard<'_, BTreeSet<usize>> {
-        self.mine.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the progress words of the stages that haven't ended. The pipeline must use the segment now.
@@ -379,27 +312,14 @@ fn system(ring: &str, action: &'static str, source: io::Error) -> Error {
     Error::System { ring: ring.to_owned(), action, source }
 }
 
-/// True if a signal has stopped the process.
-pub(crate) fn is_stopped(pid: u32) -> bool {
-    matches!(state(pid), Some('T' | 't'))
-}
-
-/// True if the process has ended, even if its parent hasn't taken note of that.
-fn has_ended(pid: u32) -> bool {
-    matches!(state(pid), None | Some('Z' | 'X'))
-}
-
-/// Returns the letter for a process's state, from `proc_pid_stat(5)`.
-fn state(pid: u32) -> Option<char> {
-    let about = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // It follows the program's name, which is in brackets and may contain any character.
-    about.rsplit_once(") ")?.1.chars().next()
-}
-
 // SAFETY: each process maps the same file. A new file is zeroed, and the marks lie in `front`.
 unsafe impl processes::Segment for Segment {
     fn is_new(&self) -> bool {
         self.is_new
+    }
+
+    fn take_poller(&self, word: usize) -> bool {
+        self.take(word + 1).is_ok()
     }
 
     unsafe fn map(&self, pages: *mut u8, bytes: usize) -> io::Result<()> {
@@ -477,16 +397,6 @@ unsafe impl processes::Segment for Segment {
                 && !is_stopped(seat.pid.load(Ordering::Relaxed))
         };
         self.running().any(|word| !runs(word))
-    }
-}
-
-impl Drop for Segment {
-    fn drop(&mut self) {
-        for seat in std::mem::take(&mut *self.mine()) {
-            self.seat(seat).set(SeatState::Left);
-        }
-        // Closing the file releases the locks.
-        self.front.header().news.raise();
     }
 }
 

@@ -10,10 +10,11 @@ use disruptor_runtime::Failure;
 use disruptor_runtime::processes::{Member, Present};
 
 use crate::Died;
+use crate::claims::Claims;
 use crate::error::Error;
 use crate::front::{CLOSING, Front, SeatState};
 use crate::options::OnDeath;
-use crate::segment::Segment;
+use crate::segment::{PRODUCER, Segment};
 
 /// How often a process looks whether the others live. What they tell it wakes this thread at once.
 pub(crate) const PERIOD: Duration = Duration::from_millis(100);
@@ -21,13 +22,17 @@ pub(crate) const PERIOD: Duration = Duration::from_millis(100);
 const SKIP_PAUSE: Duration = Duration::from_millis(1);
 
 /// Starts the thread. It begins its work once it is sent the progress words of the stages that run in other
-/// processes, and ends if it is sent none.
-pub(crate) fn start(segment: &Arc<Segment>, member: Member) -> Result<mpsc::SyncSender<Vec<usize>>, Error> {
+/// processes, and ends if it is sent none. `claims` must be those of the member's pipeline.
+pub(crate) fn start(
+    segment: &Arc<Segment>,
+    member: Member,
+    claims: Option<Claims>,
+) -> Result<mpsc::SyncSender<Vec<usize>>, Error> {
     let (begin, begins) = mpsc::sync_channel::<Vec<usize>>(1);
     let (front, weak) = (Arc::clone(&segment.front), Arc::downgrade(segment));
     let watch = move || {
         if let Ok(elsewhere) = begins.recv() {
-            Watch { member, segment: weak, front, elsewhere, state: 0, failed: false }.run();
+            Watch { member, segment: weak, front, elsewhere, state: 0, failed: false, claims }.run();
         }
     };
     let started = thread::Builder::new().name(format!("{}/processes", segment.name)).spawn(watch);
@@ -44,6 +49,8 @@ struct Watch {
     /// The state of the ring that this process knows.
     state: u32,
     failed: bool,
+    /// `None` once no stage can be waiting for the claim of a dead producer.
+    claims: Option<Claims>,
 }
 
 impl Watch {
@@ -57,6 +64,7 @@ impl Watch {
             };
             self.hear(&present);
             self.look_for_deaths(&present, &segment);
+            self.end_claims(&present, &segment);
             let words = self.front.seats().len() - 1;
             // A stage may have ended since `hear` looked. Joins in this process must still be told.
             if self.elsewhere.is_empty() && (0..words).all(|word| present.stage(word).1) {
@@ -88,11 +96,31 @@ impl Watch {
 
     fn look_for_deaths(&self, present: &Present, segment: &Arc<Segment>) {
         for seat in 0..self.front.seats().len() {
+            // The process that dealt with a death may have died in the middle of that.
+            let held = segment.seat(seat);
+            let is_pending = held.state() == SeatState::Dead
+                && match seat.checked_sub(1) {
+                    Some(word) => held.on_death() != OnDeath::Hold && !present.stage(word).1,
+                    None => held.on_death() == OnDeath::End && !self.failed,
+                };
             // One process deals with each death: the one that gets the seat.
-            if segment.is_dead(seat) && segment.try_take(seat, SeatState::Dead).unwrap_or(false) {
+            if (is_pending || segment.is_dead(seat))
+                && segment.try_take(seat, SeatState::Dead).unwrap_or(false)
+            {
                 self.bury(seat, present, segment);
             }
         }
+    }
+
+    /// Lets the stages get past what dead producers were writing, once the stream has ended.
+    fn end_claims(&mut self, present: &Present, segment: &Segment) {
+        let Some(claims) = self.claims.filter(|_| self.state != 0 && !segment.has(PRODUCER)) else { return };
+        // SAFETY: the pipeline runs in this ring, and no process has the producer meanwhile.
+        if let Some(Ok(())) = segment.while_free(PRODUCER, || unsafe { claims.end(segment) }) {
+            self.claims = None;
+        }
+        // Also if the seat is taken: a `create` in another process may have ended the claims.
+        present.wake_all();
     }
 
     /// Does what is declared for the death of the process that had this seat, which this one has now.
@@ -100,13 +128,13 @@ impl Watch {
         // The dead process may have moved a word, and not have woken those that wait for it.
         present.wake_all();
         let word = seat.checked_sub(1);
-        let on_death = segment.seat(seat).on_death.load(Ordering::Relaxed);
+        let on_death = segment.seat(seat).on_death();
         let has_ended = word.is_some_and(|word| present.stage(word).1);
-        if has_ended || on_death == OnDeath::Hold as u32 {
+        if has_ended || on_death == OnDeath::Hold {
             return segment.give_back(seat, SeatState::Dead);
         }
         match word {
-            Some(word) if on_death == OnDeath::Skip as u32 => {
+            Some(word) if on_death == OnDeath::Skip => {
                 segment.seat(seat).wanted.store(0, Ordering::Relaxed);
                 segment.seat(seat).set(SeatState::Skipped);
                 let (member, weak) = (self.member.clone(), Arc::downgrade(segment));
@@ -122,7 +150,7 @@ impl Watch {
                 segment.give_back(seat, SeatState::Dead);
             }
             None => {
-                if on_death == OnDeath::End as u32 {
+                if on_death == OnDeath::End {
                     segment.fail_by_death(seat, present.published());
                 }
                 segment.give_back(seat, SeatState::Dead);

@@ -161,6 +161,7 @@ fn observer_learns_which_process_has_died() {
         let seen = observer.next(LIMIT).expect("it is open").expect("in time");
         assert_eq!(seen.event, 7);
         tap.kill();
+        let _restarted = Tap::<u64>::create(&place, 16).expect("it is free");
         let died = loop {
             // Short waits notice it, too.
             if let Err(error) = observer.next(Duration::from_millis(1)) {

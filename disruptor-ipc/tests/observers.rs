@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, Watch};
-use disruptor_pipeline::disruptor;
+use disruptor_pipeline::{Filter, Handler as _, disruptor};
 use progress::within;
 
 /// Long enough for any machine: tests end because something has happened.
@@ -145,4 +145,76 @@ fn tap_without_observers_waits_for_nobody() {
         let (_folder, options) = place();
         publish(&options, 2, 10_000);
     });
+}
+
+#[test]
+fn observer_behind_a_filter_misses_nothing() {
+    within("observer behind a filter misses nothing", || {
+        let (_folder, options) = place();
+        // Short gaps, and gaps that are longer than the tap.
+        let is_kept = |number: &u64| number % 3 == 1 && number % 100 < 50;
+        let keep = move |event: &Event, _: i64, _: bool| {
+            if is_kept(&event.number) { Filter::Pass } else { Filter::Withhold }
+        };
+        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let mut observer = Observer::<Event>::open(Watch::new(&options).holds_back(LIMIT)).expect("a seat");
+        let (mut producer, running) =
+            disruptor! { event: Event; < keep -> tap > }.spawn().expect("it starts");
+        thread::spawn(move || {
+            (0..2_000).try_for_each(|n| producer.publish(|slot| *slot = event(n)).map(drop))
+        });
+        for number in (0..2_000).filter(is_kept) {
+            let seen = observer.next(LIMIT).expect("it is open").expect("in time");
+            assert_eq!((seen.sequence, seen.missed, seen.event), (number as i64, 0, event(number)));
+        }
+        running.join().expect("no stage fails");
+    });
+}
+
+#[test]
+fn observer_starts_at_a_sequence_of_a_stream_with_gaps() {
+    let (_folder, options) = place();
+    let mut tap = Tap::<u64>::create(&options, 8).expect("it is free");
+    let from =
+        |sequence| Observer::<u64>::open(Watch::new(&options).starting_at(sequence)).expect("it opens");
+    let first = |mut observer: Observer<u64>| {
+        observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
+    };
+    let early = from(105);
+    // As after a restart, behind a filter.
+    for sequence in [100, 101, 110, 111, 500] {
+        tap.on_event(&0, sequence, true).expect("it never fails");
+    }
+    assert_eq!(first(early), Some((110, 0)));
+    assert_eq!(
+        [90, 100, 101, 102, 111, 112, 500].map(|sequence| first(from(sequence)).expect("an event")),
+        [(100, 10), (100, 0), (101, 0), (110, 0), (111, 0), (500, 0), (500, 0)]
+    );
+    assert_eq!(first(from(501)), None);
+}
+
+#[test]
+fn observer_waits_for_its_tap_if_it_may() {
+    within("observer waits for its tap if it may", || {
+        let (_folder, options) = place();
+        let waits = options.clone().wait(LIMIT);
+        let observer = thread::spawn(move || Observer::<u64>::open(waits).map(drop));
+        let late = Observer::<u64>::open(options.clone().wait(Duration::from_millis(20)));
+        assert!(matches!(late, Err(Error::NoRing { .. })));
+        let _tap = Tap::<u64>::create(&options, 8).expect("it is free");
+        observer.join().expect("no panic").expect("the tap has come");
+    });
+}
+
+#[test]
+fn tap_of_version_1_is_refused_by_observers_and_replaced_by_a_new_tap() {
+    use std::os::unix::fs::FileExt as _;
+    let (folder, options) = place();
+    drop(Tap::<u64>::create(&options, 8).expect("it is free"));
+    let file = std::fs::File::options().write(true).open(folder.path().join("disruptor-tap.events"));
+    file.expect("it is left").write_all_at(&1_u32.to_ne_bytes(), 8).expect("the version is there");
+    let said = Observer::<u64>::open(&options).expect_err("its slots differ").to_string();
+    assert!(said.contains("an older version"), "{said}");
+    let _tap = Tap::<u64>::create(&options, 8).expect("its process has gone");
+    Observer::<u64>::open(&options).expect("it is new");
 }

@@ -490,6 +490,11 @@ fn ring_that_was_given_up_before_the_first_event_is_replaced() {
         let trades = || Trades { double: double as Double, book: Elsewhere }.pipeline();
         drop(trades().create(&options).expect("it is free"));
         assert_eq!(Ring::list_in(folder.path()).expect("a folder"), ["trades"]);
+        // It stays open, which must not keep the ring from being replaced.
+        let inspector = Ring::open(&options).expect("it is there");
+        while inspector.owners().iter().any(|owner| owner.status.is_alive()) {
+            std::thread::yield_now();
+        }
         let book = Trades { double: Elsewhere, book: print }.pipeline().attach(&options).map(drop);
         assert!(matches!(book, Err(Error::Ended { .. })));
         let mut book = Other::start("book", folder.path());

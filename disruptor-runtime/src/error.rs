@@ -24,6 +24,8 @@ pub(crate) enum Why {
     PollerDropped(&'static str),
     /// Another process has the poller with this name.
     Elsewhere(&'static str),
+    /// An earlier process has released the poller with this name.
+    Released(&'static str),
     /// There are no sequences left.
     NoSequence,
     /// The `Running` was dropped.
@@ -44,6 +46,7 @@ impl Closed {
             Why::Failed(_) => 2,
             Why::PollerDropped(_)
             | Why::Elsewhere(_)
+            | Why::Released(_)
             | Why::NoSequence
             | Why::HandleDropped
             | Why::Halted => 1,
@@ -99,6 +102,11 @@ impl fmt::Display for Closed {
             Why::Elsewhere(poller) => {
                 write!(f, "another process has the poller `{poller}`: choose it in the `Options` of this one")
             }
+            Why::Released(poller) => write!(
+                f,
+                "the poller `{poller}` was released when an earlier process dropped it, and the ring keeps no \
+                 events for it: use a `Tap` for readers that come and go"
+            ),
             Why::NoSequence => f.write_str(
                 "the pipeline is closed: it has used all of its 2^60 sequences; start a new pipeline",
             ),

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::Sequence;
 use crate::memory::end::stage_ended;
 use crate::memory::{AnyMemory, fail, learn_failure, passed_before};
-use crate::progress::{self, END, HALT};
+use crate::progress::{self, END, HALT, HOLES};
 use crate::sync::{Arc, Ordering, Weak};
 
 /// A pipeline in this process, for the thread that keeps it in step with the other processes. It doesn't keep
@@ -69,7 +69,8 @@ impl Present {
 
     /// Ends a stage whose process has died, where it was. Later stages end there, too.
     pub fn end_dead_stage(&self, word: usize) {
-        self.0.end_stage(word, self.stage(word).0);
+        // Later stages may still be before events that it has withheld, or gaps that it has passed.
+        self.0.end_stage(word, self.stage(word).0 | HOLES);
     }
 
     /// Lets a stage whose process has died pass everything that the stages before it have handled, without
@@ -82,7 +83,13 @@ impl Present {
         }
         if passed & HALT != 0 {
             memory.end_stage(word, next | HALT);
-        } else if passed & END != 0 {
+            return true;
+        }
+        // Only the dead process knew where its last gap was, so later stages must keep looking for gaps. They
+        // must not find the marks of an earlier lap.
+        memory.local(word).withheld.set(next..progress::count(passed), false);
+        let passed = passed | HOLES;
+        if passed & END != 0 {
             memory.end_stage(word, passed);
         } else {
             // Release: as in `advancing`. What the earlier stages have done was acquired above.

@@ -194,7 +194,7 @@ pub(crate) struct Position {
     skipped: u64,
     pub(crate) ended: bool,
     /// True if this was a poller that was dropped and holds nobody back.
-    released: bool,
+    pub(crate) released: bool,
 }
 
 impl Position {

@@ -27,6 +27,29 @@ pub unsafe fn stage(shared: *const u8, layout: &Layout, word: usize) -> (Sequenc
     (progress::count(word), word & END != 0)
 }
 
+/// Ends the claims that dead producers have left in a closed stream, which the stages would wait for. Wakes
+/// nobody.
+///
+/// # Safety
+/// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and so many
+/// words, made by this version of this crate. No process has a producer, or calls this at the same time.
+pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words: usize) {
+    // SAFETY: the memory begins with the producers' words, which are atomics.
+    let head = unsafe { &*shared.cast::<P>() };
+    let stages = (0..words).map(|word| {
+        // SAFETY: the caller guarantees that the words are there. They consist of atomics.
+        Position::of(&[unsafe {
+            &*shared.add(layout.stages + word * layout.stage_bytes).cast::<StageWords>()
+        }])
+    });
+    if head.is_closed()
+        && let Some(left) = stages.filter(|stage| !stage.released).map(|stage| stage.cursor).min()
+    {
+        // Half-written slots stay as they are: no stage reads a hole, and no producer claims them again.
+        head.take_over(left, &mut |_| {});
+    }
+}
+
 /// What a program that runs no stage knows about a pipeline in a segment.
 #[derive(Debug)]
 pub struct Outline {

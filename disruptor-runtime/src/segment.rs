@@ -35,6 +35,9 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     /// Returns true if this process has made the segment, so that nobody has written to it.
     fn is_new(&self) -> bool;
 
+    /// Takes the poller with this word for this process. Returns false if another one has it.
+    fn take_poller(&self, word: usize) -> bool;
+
     /// Replaces these pages by those of the segment.
     ///
     /// # Safety

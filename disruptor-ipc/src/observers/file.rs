@@ -25,7 +25,7 @@ pub struct TapFile {
 pub struct Holder {
     /// Its process.
     pub process: Owner,
-    /// The next sequence that it reads.
+    /// How many of the copied events it has passed.
     pub next: Sequence,
 }
 

@@ -12,7 +12,7 @@ use super::words::{Copies, FREE, SEATS, stamp};
 use crate::error::Error;
 use crate::front::{Kind, SeatState};
 use crate::options::Options;
-use crate::segment::{PRODUCER, Segment};
+use crate::segment::{LOOK, PRODUCER, Segment};
 use crate::watch::PERIOD;
 use crate::{Shape, Shareable};
 
@@ -32,8 +32,8 @@ impl Watch {
         Self { options: tap.into(), from: None, holds: None }
     }
 
-    /// Begins with this sequence instead of the next event. What the tap doesn't have any more counts as
-    /// missed.
+    /// Begins with this sequence instead of the next event. Each sequence from there to the tap's oldest
+    /// event counts as missed.
     pub fn starting_at(mut self, sequence: Sequence) -> Self {
         self.from = Some(sequence);
         self
@@ -69,7 +69,12 @@ impl From<Options> for Watch {
 pub struct Observer<E> {
     segment: Segment,
     copies: Copies<E>,
-    next: Sequence,
+    /// The position of the next copy.
+    next: i64,
+    /// Until the first event is read: the sequence with which the observer begins, if it has chosen one.
+    from: Option<Sequence>,
+    /// True once it has passed a copy from before that sequence.
+    has_passed: bool,
     /// The index of the observer's seat, if it holds back the pipeline.
     seat: Option<usize>,
     /// When this last found the tap's process alive.
@@ -81,7 +86,7 @@ pub struct Observer<E> {
 pub struct Observed<E> {
     /// Its sequence.
     pub sequence: Sequence,
-    /// How many events before it the observer has missed.
+    /// How many events before it the observer has missed. Events that a filter has withheld aren't missed.
     pub missed: u64,
     /// A copy of the event.
     pub event: E,
@@ -95,9 +100,7 @@ impl<E: Shareable> Observer<E> {
     /// others.
     pub fn open(watch: impl Into<Watch>) -> Result<Self, Error> {
         let Watch { options, from, holds } = watch.into();
-        let Some(segment) = Segment::open(&options.folder, &options.name, Kind::Tap)? else {
-            return Err(Error::NoRing { ring: options.name });
-        };
+        let (segment, from) = (find(&options)?, from.map(|from| from.max(0)));
         segment.compare(&Shape::of::<E>().lines().join("\n"))?;
         let slots = segment.front.header().slots;
         let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
@@ -106,7 +109,8 @@ impl<E: Shareable> Observer<E> {
         }
         // SAFETY: the size is right, and the tap writes events with the same layout.
         let copies = unsafe { Copies::<E>::new(memory, slots) };
-        let mut this = Self { segment, copies, next: 0, seat: None, looked: Instant::now() };
+        let mut this =
+            Self { segment, copies, next: 0, from, has_passed: false, seat: None, looked: Instant::now() };
         if let Some(limit) = holds {
             this.sit(limit)?;
         }
@@ -114,7 +118,11 @@ impl<E: Shareable> Observer<E> {
         // it is.
         fence(Ordering::SeqCst);
         let now = this.copies.words().cursor.load(Ordering::Acquire);
-        this.next = from.unwrap_or(now).max(0);
+        // Relaxed: the load of the cursor comes before it, and a later offset only makes the search longer.
+        let offset = this.copies.words().offset.load(Ordering::Relaxed);
+        // The copy before the first wanted one shows that nothing in between was missed.
+        this.next = from.map_or(now, |from| ((from - offset).min(now) - 1).max(0));
+        this.segment.keep_seats();
         this.hold();
         Ok(this)
     }
@@ -166,8 +174,11 @@ impl<E: Shareable> Observer<E> {
             // Read before the cursor, so that the last events are seen.
             let end = self.end(now);
             let cursor = self.copies.words().cursor.load(Ordering::Acquire);
-            if self.next < cursor {
-                return Ok(Some(self.take(cursor)));
+            while self.next < cursor {
+                let seen = self.take(cursor);
+                if let Some(seen) = self.wanted(seen) {
+                    return Ok(Some(seen));
+                }
             }
             if let Some(end) = end {
                 return Err(end);
@@ -183,6 +194,18 @@ impl<E: Shareable> Observer<E> {
                 _ => thread::sleep(Duration::from_micros(50)),
             }
         }
+    }
+
+    /// Returns `None` for an event before the sequence with which the observer begins.
+    fn wanted(&mut self, mut seen: Observed<E>) -> Option<Observed<E>> {
+        let Some(from) = self.from else { return Some(seen) };
+        let Ok(between) = u64::try_from(seen.sequence - from) else {
+            self.has_passed = true;
+            return None;
+        };
+        seen.missed = if self.has_passed { seen.missed.min(between) } else { between };
+        self.from = None;
+        Some(seen)
     }
 
     /// Returns why no more events come, if that is so. Looks only now and then whether the tap's process lives.
@@ -210,12 +233,12 @@ impl<E: Shareable> Observer<E> {
     }
 
     /// Reads the first event below `cursor` that is still there.
-    fn take(&mut self, mut cursor: Sequence) -> Observed<E> {
+    fn take(&mut self, mut cursor: i64) -> Observed<E> {
         let expected = self.next;
         loop {
             self.next = self.next.max(cursor - self.copies.slots() as i64);
-            if let Some(event) = self.read(self.next) {
-                let (sequence, missed) = (self.next, (self.next - expected) as u64);
+            if let Some((sequence, event)) = self.read(self.next) {
+                let missed = (self.next - expected) as u64;
                 self.next += 1;
                 self.hold();
                 return Observed { sequence, missed, event };
@@ -226,17 +249,19 @@ impl<E: Shareable> Observer<E> {
         }
     }
 
-    /// Copies an event, unless it is overwritten meanwhile.
-    fn read(&self, sequence: Sequence) -> Option<E> {
-        let (stamped, words) = self.copies.slot(sequence);
+    /// Copies an event and its sequence, unless they are overwritten meanwhile.
+    fn read(&self, position: i64) -> Option<(Sequence, E)> {
+        let (stamped, words) = self.copies.slot(position);
         // Acquire: pairs with the second store of the stamp.
-        if stamped.load(Ordering::Acquire) != stamp(sequence) {
+        if stamped.load(Ordering::Acquire) != stamp(position) {
             return None;
         }
         let mut event = MaybeUninit::<E>::uninit();
         let place = event.as_mut_ptr().cast::<u8>();
-        for (index, word) in words.iter().enumerate() {
-            let (at, word) = (index * size_of::<u64>(), word.load(Ordering::Relaxed).to_ne_bytes());
+        let mut words = words.iter().map(|word| word.load(Ordering::Relaxed));
+        let sequence = words.next()? as Sequence;
+        for (index, word) in words.enumerate() {
+            let (at, word) = (index * size_of::<u64>(), word.to_ne_bytes());
             let length = word.len().min(size_of::<E>() - at);
             // SAFETY: at least this many bytes of the event are left.
             unsafe { std::ptr::copy_nonoverlapping(word.as_ptr(), place.add(at), length) };
@@ -245,7 +270,21 @@ impl<E: Shareable> Observer<E> {
         fence(Ordering::Acquire);
         // SAFETY: the stamp is the same, so these are the bytes of one event. It has no pointer and no
         // destructor, so a copy is an event, too.
-        (stamped.load(Ordering::Relaxed) == stamp(sequence)).then(|| unsafe { event.assume_init() })
+        (stamped.load(Ordering::Relaxed) == stamp(position))
+            .then(|| (sequence, unsafe { event.assume_init() }))
+    }
+}
+
+/// Opens a tap. Waits for one whose process lives, as long as the options say.
+fn find(options: &Options) -> Result<Segment, Error> {
+    let begun = Instant::now();
+    loop {
+        let found = Segment::open(&options.folder, &options.name, Kind::Tap)?;
+        let lives = found.as_ref().is_some_and(|tap| tap.owner(PRODUCER).status.is_alive());
+        if lives || options.wait.is_none_or(|limit| begun.elapsed() >= limit) {
+            return found.ok_or_else(|| Error::NoRing { ring: options.name.clone() });
+        }
+        thread::sleep(LOOK);
     }
 }
 

@@ -44,12 +44,14 @@ const PAUSE: Duration = Duration::from_millis(1);
 pub struct Tap<E> {
     segment: Segment,
     copies: Copies<E>,
-    /// The event that is being copied.
+    /// The position of the next copy.
+    next: i64,
+    /// The sequence and the event that are being copied.
     words: Box<[u64]>,
     /// The value of `joins` that `free` takes into account.
     joins: u32,
     /// Everything below this may be written without a look at the observers.
-    free: Sequence,
+    free: i64,
 }
 
 impl<E: Shareable> Tap<E> {
@@ -59,7 +61,8 @@ impl<E: Shareable> Tap<E> {
     /// [`Error::Owned`] if a living process has a tap with this name, and others.
     pub fn create(options: impl Into<Options>, slots: usize) -> Result<Self, Error> {
         let options = options.into();
-        let slots = slots.next_power_of_two();
+        // With two slots, the last copy is whole while the next one is written.
+        let slots = slots.max(2).next_power_of_two();
         let text = Shape::of::<E>().lines().join("\n");
         let parts = Parts::tap(&text, SEATS + 1, slots, Copies::<E>::bytes(slots));
         let old = Segment::open(&options.folder, &options.name, Kind::Tap)?;
@@ -74,14 +77,15 @@ impl<E: Shareable> Tap<E> {
         copies.words().seats.iter().for_each(|seat| seat.next.store(FREE, Ordering::Relaxed));
         segment.take(PRODUCER)?;
         segment.link(old.as_ref())?;
-        let words = vec![0; size_of::<E>().div_ceil(size_of::<u64>())].into();
-        Ok(Self { segment, copies, words, joins: 0, free: 0 })
+        segment.keep_seats();
+        let words = vec![0; Copies::<E>::WORDS].into();
+        Ok(Self { segment, copies, next: 0, words, joins: 0, free: 0 })
     }
 
-    /// Waits until no observer needs the event that is in this sequence's slot, or until it has held back the
+    /// Waits until no observer needs the event that is in this position's slot, or until it has held back the
     /// pipeline for too long.
     #[cold]
-    fn make_room(&mut self, sequence: Sequence) {
+    fn make_room(&mut self, position: i64) {
         let (begun, slots) = (Instant::now(), self.copies.slots() as i64);
         let mut pause = Duration::ZERO;
         loop {
@@ -89,7 +93,7 @@ impl<E: Shareable> Tap<E> {
             for (index, seat) in self.copies.words().seats.iter().enumerate() {
                 // Acquire: pairs with the observer's store: it has read everything below this.
                 let next = seat.next.load(Ordering::Acquire);
-                if next == FREE || next + slots > sequence {
+                if next == FREE || next + slots > position {
                     slowest = slowest.min(next);
                     continue;
                 }
@@ -97,14 +101,15 @@ impl<E: Shareable> Tap<E> {
                 if self.segment.is_dead(index + 1) || begun.elapsed() >= limit {
                     // It finds a later stamp, and so learns what it has missed. If it has just moved, it
                     // stays.
-                    let _ = seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed);
-                } else {
-                    slowest = next;
+                    if seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+                        continue;
+                    }
                 }
+                slowest = next;
             }
-            if slowest == FREE || slowest + slots > sequence {
+            if slowest == FREE || slowest + slots > position {
                 // After one lap this looks again, as observers come and go.
-                self.free = slowest.min(sequence).saturating_add(slots).max(sequence + 1);
+                self.free = slowest.min(position).saturating_add(slots).max(position + 1);
                 return;
             }
             thread::sleep(pause);
@@ -125,13 +130,18 @@ impl<E: Shareable> Handler<E> for Tap<E> {
     }
 
     fn on_event(&mut self, event: &E, sequence: Sequence, _: bool) -> HandlerResult {
-        if sequence >= self.free {
-            self.make_room(sequence);
+        let position = self.next;
+        self.next += 1;
+        if position >= self.free {
+            self.make_room(position);
         }
+        self.words[0] = sequence as u64;
         // SAFETY: both have room for an event.
-        unsafe { copy(std::ptr::from_ref(event).cast(), self.words.as_mut_ptr().cast(), size_of::<E>()) };
-        let (stamped, words) = self.copies.slot(sequence);
-        stamped.store(stamp(sequence) - 1, Ordering::Relaxed);
+        unsafe {
+            copy(std::ptr::from_ref(event).cast(), self.words[1..].as_mut_ptr().cast(), size_of::<E>())
+        };
+        let (stamped, words) = self.copies.slot(position);
+        stamped.store(stamp(position) - 1, Ordering::Relaxed);
         // Pairs with the fence in `Observer::read`: whoever has read one of the words below sees the stamp
         // above.
         fence(Ordering::Release);
@@ -139,8 +149,11 @@ impl<E: Shareable> Handler<E> for Tap<E> {
             to.store(*from, Ordering::Relaxed);
         }
         // Release: pairs with the first load of the stamp in `Observer::read`.
-        stamped.store(stamp(sequence), Ordering::Release);
-        self.copies.words().cursor.store(sequence + 1, Ordering::Release);
+        stamped.store(stamp(position), Ordering::Release);
+        // Relaxed: the store of the cursor publishes it.
+        self.copies.words().offset.store(sequence - position, Ordering::Relaxed);
+        // Release: pairs with the observers' loads of the cursor.
+        self.copies.words().cursor.store(position + 1, Ordering::Release);
         Ok(())
     }
 

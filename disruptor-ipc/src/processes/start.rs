@@ -2,23 +2,21 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use disruptor_runtime::__private::{Producers, StageSet, Topology, Wait};
-use disruptor_runtime::processes::{Layout, PlaceError, Placed, Publication};
+use disruptor_runtime::processes::{Layout, News, PlaceError, Placed, Publication, Segment as _};
 use disruptor_runtime::{Pipeline, Running, StateSnapshot};
 
 use super::{MemoryOf, WithPollers};
-use crate::error::Error;
+use crate::claims::Claims;
+use crate::error::{Error, Status};
 use crate::event::{Shape, Shareable};
 use crate::front::{Kind, Parts, SeatState};
-use crate::options::Options;
+use crate::options::{OnDeath, Options};
 use crate::ring::Ring;
-use crate::segment::{HAND_OVER, PRODUCER, Segment};
+use crate::segment::{HAND_OVER, LOOK, PRODUCER, Segment};
 use crate::watch;
-
-/// How often `attach` looks for a ring that isn't there yet.
-const LOOK: Duration = Duration::from_millis(5);
 
 type Created<S, I, E, P, W, const N: usize, const COUNT: usize> =
     Result<WithPollers<Pipeline<S, I, E, P, W, N, COUNT>>, Error>;
@@ -37,22 +35,10 @@ where
 {
     let (topology, layout) = (pipeline.topology(), Pipeline::<S, I, E, P, W, N, COUNT>::LAYOUT);
     check_names(topology, options)?;
+    check_skipped(topology, options)?;
     let text = declaration::<E>(topology, &layout);
     let found = Segment::open(&options.folder, &options.name, Kind::Ring)?.map(Ring::of).transpose()?;
-    let goes_on = match found.as_ref().map(|ring| resumes(ring, &text, options)).transpose() {
-        Err(error) => {
-            if let (Error::Unfinished { .. }, Some(ring)) = (&error, found) {
-                let segment = Arc::new(ring.into_segment());
-                // SAFETY: the ring was made with the same declaration, and this process has the producer's
-                // seat.
-                let placed = unsafe { pipeline.place(Arc::clone(&segment) as _, Some(vec![]), false) };
-                // SAFETY: as above.
-                unsafe { placed.map_err(|error| refused(&segment, error))?.settle() };
-            }
-            return Err(error);
-        }
-        Ok(goes_on) => goes_on == Some(true),
-    };
+    let goes_on = found.as_ref().map_or(Ok(false), |ring| resumes::<P>(ring, &text, options))?;
     let (segment, old) = match found {
         Some(ring) if goes_on => (ring.into_segment(), None),
         old => {
@@ -65,11 +51,12 @@ where
     };
     let segment = Arc::new(segment);
     let placed = place(pipeline, &segment, (topology, options, with_pollers))?;
-    let begin = watch::start(&segment, placed.member())?;
+    let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     if segment.is_new {
         segment.link(old.as_ref())?;
     }
     let elsewhere = placed.elsewhere();
+    segment.keep_seats();
     // SAFETY: this process has the seats of the producer and of these stages.
     match unsafe { placed.create() } {
         Ok(started) => {
@@ -112,8 +99,9 @@ where
     ring.segment().compare(&declaration::<E>(topology, &layout))?;
     let segment = Arc::new(ring.into_segment());
     let placed = place(pipeline, &segment, (topology, options, with_pollers))?;
-    let begin = watch::start(&segment, placed.member())?;
+    let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     let elsewhere = placed.elsewhere();
+    segment.keep_seats();
     // SAFETY: this process has the seats of these stages.
     let started = unsafe { placed.attach() }?;
     // The thread waits for this, and outlives it.
@@ -131,6 +119,7 @@ fn find(options: &Options) -> Result<Ring, Error> {
             found => found?,
         };
         let ring = found.map(Ring::of).transpose()?;
+        ring.iter().for_each(wait_for_declared_end);
         let has_ended = ring.as_ref().is_some_and(|ring| ring.has_ended() || ring.is_left());
         match ring {
             Some(ring) if !has_ended => return Ok(ring),
@@ -141,12 +130,39 @@ fn find(options: &Options) -> Result<Ring, Error> {
     }
 }
 
+/// Waits until the living processes have noticed each death that ends the pipeline. A quick restart would
+/// otherwise hide it.
+fn wait_for_declared_end(ring: &Ring) {
+    let (segment, begun) = (ring.segment(), Instant::now());
+    let is_pending = |seat: usize| {
+        segment.seat(seat).on_death() == OnDeath::End
+            && segment.owner(seat).status == Status::Dead
+            && match seat.checked_sub(1) {
+                Some(word) => !ring.position(word).1,
+                None => ring.snapshot().state == StateSnapshot::Running,
+            }
+    };
+    while (0..segment.front.seats().len()).any(is_pending)
+        && has_running_process(ring)
+        && begun.elapsed() < HAND_OVER
+    {
+        segment.front.header().news.raise();
+        thread::sleep(LOOK);
+    }
+}
+
+/// True if another process has a part of the ring, and isn't stopped.
+fn has_running_process(ring: &Ring) -> bool {
+    ring.others().any(|owner| owner.status == Status::Alive)
+}
+
 /// Returns true if this process can go on with a ring that others have left, and takes the producer's seat
 /// then. Returns false if the ring may be replaced.
-fn resumes(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
+fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     let segment = ring.segment();
+    wait_for_declared_end(ring);
     // A ring that all have left isn't taken, so that nobody attaches to it because of that.
-    if ring.has_ended() || ring.is_left() && segment.is_alone() {
+    if ring.has_ended() || ring.is_left() {
         return Ok(false);
     }
     segment.take(PRODUCER)?;
@@ -155,15 +171,27 @@ fn resumes(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     if is_open && differs.is_none() && !options.discard {
         return Ok(true);
     }
+    if let Some(claims) = Claims::of::<P>().filter(|_| !is_open && differs.is_none()) {
+        // Until then, open claims count as events that are left.
+        // SAFETY: the ring was made with the same declaration, and this process has the producer's seat.
+        unsafe { claims.end(segment)? };
+        // The producers may have died before they told the others.
+        segment.tell(News::Closing);
+    }
     let begun = Instant::now();
     let unhandled = loop {
+        // Read first: if no process runs, nobody handles the events that are counted next.
+        let runs = has_running_process(ring);
         let unhandled = ring.unhandled();
-        if ring.has_ended() || segment.is_alone() && (options.discard || unhandled.is_none()) {
+        if ring.has_ended()
+            || ring.is_left()
+            || segment.is_alone() && (options.discard || unhandled.is_none())
+        {
             return Ok(false);
         }
-        // Without events, the stages of other processes are about to end. And an inspector that has the ring
-        // open for a moment must not keep it from being discarded.
-        let stays = !options.discard && (unhandled.is_some() || differs.is_some());
+        // Stages that still run are about to end. And an inspector that has the ring open for a moment must
+        // not keep it from being discarded.
+        let stays = !options.discard && (unhandled.is_some() && !runs || differs.is_some());
         if stays || begun.elapsed() > HAND_OVER {
             break unhandled;
         }
@@ -197,6 +225,10 @@ where
     // shareable.
     let placed = unsafe { pipeline.place(Arc::clone(segment) as _, options.stages.clone(), with_pollers) };
     let mut placed = placed.map_err(|error| refused(segment, error))?;
+    // Pollers have taken their seats already.
+    if let Some(word) = placed.polled().iter().find(|word| !segment.has(*word + 1)) {
+        return Err(Error::Owned { ring: options.name.clone(), owner: segment.owner(word + 1) });
+    }
     for word in placed.words() {
         let seat = word + 1;
         let was_taken = segment.seat(seat).state() != SeatState::Absent;
@@ -247,6 +279,16 @@ fn check_names(topology: &Topology, options: &Options) -> Result<(), Error> {
     }
 }
 
+/// Refuses to skip a stage that writes: others would get what it had half written, and values of earlier laps.
+fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
+    for stage in topology.stages.iter().filter(|stage| options.on_death_of(stage.name) == OnDeath::Skip) {
+        if let Some(access) = stage.access.iter().find(|access| access.starts_with("&mut ")) {
+            return Err(Error::SkipsWriter { stage: stage.name.to_owned(), access: (*access).to_owned() });
+        }
+    }
+    Ok(())
+}
+
 /// Writes down what happens when processes die.
 fn declare_deaths(segment: &Segment, topology: &Topology, options: &Options) {
     use std::sync::atomic::Ordering::Relaxed;
@@ -254,8 +296,6 @@ fn declare_deaths(segment: &Segment, topology: &Topology, options: &Options) {
     segment.seat(PRODUCER).on_death.store(options.on_producer_death as u32, Relaxed);
     for word in 0..topology.threads() {
         let name = topology.stages[topology.stage_of(word)].name;
-        if let Some((_, then)) = options.on_death.iter().rev().find(|(stage, _)| stage == name) {
-            segment.seat(word + 1).on_death.store(*then as u32, Relaxed);
-        }
+        segment.seat(word + 1).on_death.store(options.on_death_of(name) as u32, Relaxed);
     }
 }

@@ -99,7 +99,11 @@ pub(crate) fn learn_failure(memory: &dyn AnyMemory) -> Option<Failure> {
 /// everything below `next`.
 pub(crate) fn passed_before(memory: &dyn AnyMemory, word: usize, next: Sequence) -> i64 {
     let before = memory.control().stage_list.directly_before(word);
-    // Acquire: as in `After`.
-    let words = before.iter().map(|stage| memory.words(*stage).word.load(Ordering::Acquire));
+    let words = before.iter().map(|&stage| {
+        // Acquire: as in `After`.
+        let passed = memory.words(stage).word.load(Ordering::Acquire);
+        let is_released = passed & progress::END != 0 && memory.words(stage).cold.is_released();
+        if is_released { passed_before(memory, stage, next) } else { passed }
+    });
     words.reduce(progress::join).unwrap_or_else(|| memory.published_word(next))
 }

@@ -22,6 +22,10 @@ struct NoFile([AtomicU64; 2]);
 
 // SAFETY: there is one process, which has made the memory. The marks are new, and live as long as this.
 unsafe impl Segment for NoFile {
+    fn take_poller(&self, _: usize) -> bool {
+        true
+    }
+
     fn is_new(&self) -> bool {
         true
     }

@@ -110,9 +110,14 @@ where
     P: Publication + 'static,
     W: Wait,
 {
-    /// Returns the progress words of the stages and pollers that this process has.
+    /// Returns the progress words of the stages that this process runs on threads.
     pub fn words(&self) -> Vec<usize> {
-        self.tasks.iter().flat_map(|task| &task.words).chain(&self.polled).copied().collect()
+        self.tasks.iter().flat_map(|task| &task.words).copied().collect()
+    }
+
+    /// Returns the progress words of the pollers that this process wants.
+    pub fn polled(&self) -> &[usize] {
+        &self.polled
     }
 
     /// Returns the progress words of the stages that run in other processes.
@@ -148,17 +153,6 @@ where
         let Self { memory, tasks, elsewhere, collect, pollers, plan, .. } = self;
         let running = start(memory, tasks, &elsewhere, collect, plan)?;
         Ok((running.attached(), pollers))
-    }
-
-    /// Ends what the producers of a dead process were writing, in a pipeline that takes no more events. The
-    /// stages would wait for it.
-    ///
-    /// # Safety
-    /// No process has a producer.
-    pub unsafe fn settle(mut self) {
-        if P::MULTI_PRODUCER {
-            self.take_over();
-        }
     }
 
     fn take_over(&mut self) {
@@ -198,6 +192,9 @@ fn start<M: Memory + 'static, H>(
     plan: RunPlan,
 ) -> Result<Running<H>, SpawnError> {
     memory.control().join();
+    // The process before this one may have died unnoticed, between moving a word and waking its readers. And
+    // `take_over` wakes nobody.
+    memory.signals(&mut |signal| signal.wake_anyway());
     // A join also waits for the stages of other processes.
     elsewhere.iter().for_each(|word| memory.control().started(*word));
     let (threads, started) = spawn(&*memory, tasks, plan);

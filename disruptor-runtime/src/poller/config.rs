@@ -3,7 +3,9 @@
 use super::view::{Field, View, WholeEvent};
 use super::{OnDrop, Poller};
 use crate::barrier::Barrier;
+use crate::error::Why;
 use crate::memory::Memory;
+use crate::monitor::Position;
 use crate::stage::launch::Launch;
 use crate::stage::{Events, ReadTogether, Ring};
 use crate::wait::{self, PhasedBackoff, Wait, Waiters};
@@ -128,12 +130,17 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
         let Self { view, wait, on_drop } = self;
         wait::prepare::<W>();
         let wakes = (wait, F::WAKE);
-        if !plan.polls(word) {
-            return Poller::elsewhere(plan.shared_memory(), word, B::default(), wakes, view, on_drop);
+        let memory = plan.shared_memory();
+        // The word holds still only once no other process has the poller, or skips events for it.
+        if !plan.polls(word) || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
+            return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Elsewhere));
+        }
+        if Position::of(&[memory.stage(word)]).released {
+            return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Released));
         }
         // SAFETY: the caller guarantees that `word` and `B` are right, and `PolledStage`'s makers that `view`
         // is.
-        unsafe { Poller::new(plan.shared_memory(), word, B::default(), wakes, view, on_drop) }
+        unsafe { Poller::new(memory, word, B::default(), wakes, view, on_drop) }
     }
 }
 

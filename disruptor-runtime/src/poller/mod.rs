@@ -99,16 +99,16 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None }
     }
 
-    /// Creates the poller of a process that leaves it to another one. It has ended.
-    pub(crate) fn elsewhere(
+    /// Creates a poller that this process can't use. `why` gets its name.
+    pub(crate) fn unavailable(
         memory: Arc<M>,
         word: usize,
         barrier: B,
         (wait, wake): (W, Wake),
         view: V,
-        on_drop: OnDrop,
+        (on_drop, why): (OnDrop, fn(&'static str) -> Why),
     ) -> Self {
-        let ended = Some(Closed::new(Why::Elsewhere(memory.cold().control.stage_list.name_of(word))));
+        let ended = Some(Closed::new(why(memory.cold().control.stage_list.name_of(word))));
         Self { memory, word, barrier, place: Place::default(), wait, wake, view, on_drop, ended }
     }
 

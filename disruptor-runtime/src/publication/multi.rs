@@ -53,8 +53,8 @@ impl<S: Stamps> Stamped<S> {
         // AcqRel: `last` includes every claim before this, and every claim after it sees the flag.
         let before = self.claimed.fetch_or(END | with, Ordering::AcqRel);
         if before & END == 0 {
-            // Release: pairs with `poll_slow`.
-            self.ends.last.store(progress::count(before), Ordering::Release);
+            // Release: pairs with `poll_slow`. A `take_over` in another process may have lowered it already.
+            self.ends.last.fetch_min(progress::count(before), Ordering::Release);
         }
     }
 }
@@ -87,7 +87,7 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
         let claimed = progress::count(self.claimed.load(Ordering::Relaxed));
         // Claims beyond this were still waiting for room.
         let end = claimed.min(left + self.stamps.stamps().len() as i64);
-        let next = self.published().take_over(left..end, restore);
+        let Some(next) = self.published().take_over(left..end, restore) else { return };
         if self.claimed.fetch_sub(claimed - next, Ordering::Relaxed) & END != 0 {
             // The stream has ended, and stages must not wait for more. Release: pairs with `poll_slow`.
             self.ends.last.fetch_min(next, Ordering::Release);

@@ -177,12 +177,20 @@ impl<'a> Published<'a> {
     /// Ends the claims of producers that have died. Returns the next sequence to claim, which follows the last
     /// published one; before that, what they haven't published becomes holes. Calls `restore` for each slot
     /// that they may have been writing. Stages may be reading meanwhile. `claims` is at most one lap.
-    pub(super) fn take_over(self, claims: Range<Sequence>, restore: &mut dyn FnMut(Sequence)) -> Sequence {
+    ///
+    /// Returns `None` if it meets a stop: no stage waits for a claim then.
+    pub(super) fn take_over(
+        self,
+        claims: Range<Sequence>,
+        restore: &mut dyn FnMut(Sequence),
+    ) -> Option<Sequence> {
         // Also after a stamp of a batch that isn't complete, as it would count once the slot is claimed again.
         let last = claims.clone().rev().find(|sequence| self.stamp(*sequence).1);
         let settled = last.map_or(claims.start, |last| last + 1);
+        let published =
+            |from| Some(self.poll(from, settled)).filter(|word| word & HALT == 0).map(progress::count);
         // A stage may have stopped in the middle of a batch, so the first search has no beginning to look for.
-        let mut next = progress::count(self.poll(claims.start, settled));
+        let mut next = published(claims.start)?;
         while next < settled {
             let begins_here = |sequence| {
                 let (stamp, made_for_it) = self.stamp(sequence);
@@ -195,10 +203,10 @@ impl<'a> Published<'a> {
                 restore(unfinished);
                 self.mark_holes(unfinished, 1);
             }
-            next = progress::count(self.poll(end, settled));
+            next = published(end)?;
         }
         (next..claims.end).for_each(restore);
-        next
+        Some(next)
     }
 
     /// Makes every reader stop where it is.
@@ -408,7 +416,8 @@ mod tests {
             let end = after + 4;
             let mut restored = Vec::new();
             // A stage has stopped in the middle of the first batch. Five more slots are claimed.
-            let next = published.take_over(7..end + 5, &mut |sequence| restored.push(sequence));
+            let next =
+                published.take_over(7..end + 5, &mut |sequence| restored.push(sequence)).expect("no stop");
             restored.sort_unstable();
             assert_eq!(next, end);
             assert_eq!(restored, (dying..after).chain(end..end + 5).collect::<Vec<_>>());

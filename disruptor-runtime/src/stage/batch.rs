@@ -44,10 +44,10 @@ impl Place {
     /// Does the same at the start of a stage's thread.
     ///
     /// If the stage ran in another process before, its knowledge of gaps is lost. There may then be some
-    /// among the next events, and marks of the last lap.
+    /// among the next events, and marks of the last lap or of a batch that it never finished.
     pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
-        if next > 0 && memory.cold().segment.is_some() {
+        if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
             place.note_gaps(memory, next, false);
             place.whole_from = next + memory.ring().max(LEAST_MARKS) as i64;
         }

@@ -1,0 +1,30 @@
+//! Claims that dead producers have left in a stream that has ended. No new producer comes to end them.
+
+use disruptor_runtime::processes::{self, Layout, Publication};
+
+use crate::error::Error;
+use crate::segment::Segment;
+
+/// Ends the open claims of a pipeline with several producers.
+#[derive(Clone, Copy)]
+pub(crate) struct Claims(unsafe fn(*mut u8, &Layout, usize));
+
+impl Claims {
+    /// Returns `None` for a single producer, as no stage waits for its claim in a closed stream.
+    pub(crate) fn of<P: Publication>() -> Option<Self> {
+        P::MULTI_PRODUCER.then_some(Self(processes::end_claims::<P>))
+    }
+
+    /// Ends the claims, if the stream is closed. The watch of each process wakes its stages.
+    ///
+    /// # Safety
+    /// The ring was made for this pipeline. This process has locked the producer's seat, and has no producer.
+    pub(crate) unsafe fn end(self, segment: &Segment) -> Result<(), Error> {
+        let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
+        // SAFETY: the caller guarantees the same, and each seat but the producer's has a word.
+        unsafe {
+            self.0(memory.as_mut_ptr(), &segment.front.header().layout, segment.front.seats().len() - 1)
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! What later stages get from a stage whose process has died.
+#![cfg(target_os = "linux")]
+
+mod common;
+
+use std::ops::Range;
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+
+use common::{LIMIT, Other, folder, options, played};
+use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Status};
+use disruptor_pipeline::{Filter, Poll, Sequence, disruptor};
+use progress::within;
+use tempfile::TempDir;
+
+disruptor! { struct Checked; event: u64; ring: 64; < check -> book > }
+disruptor! { struct Changed; event: u64; ring: 8; change(&mut *); < change -> book > }
+disruptor! { struct Polled; event: u64; ring: 8; look(&*) { poll: release }; < look -> check -> book > }
+
+/// The process of `check` says so when it gets this event, and goes no further.
+const STUCK: u64 = u64::MAX;
+
+/// Runs `check`, which withholds odd numbers.
+#[test]
+fn part() {
+    let Some(part) = played() else { return };
+    let check = |number: &u64, _: Sequence, _: bool| {
+        if *number == STUCK {
+            println!("stuck");
+            thread::sleep(LIMIT);
+        }
+        if number % 2 == 1 { Filter::Withhold } else { Filter::Pass }
+    };
+    let (book, options) = (Elsewhere, options("numbers"));
+    let attached = match part.as_str() {
+        "polled" => Polled { check, book }.pipeline().attach(options).map(std::mem::forget),
+        "poller" => {
+            Polled { check: Elsewhere, book }.pipeline().attach_with_pollers(options).map(std::mem::forget)
+        }
+        _ => Checked { check, book }.pipeline().attach(options).map(std::mem::forget),
+    };
+    attached.expect("it attaches");
+    println!("ready");
+    thread::sleep(LIMIT);
+}
+
+type Book = Box<dyn FnMut(&u64, Sequence, bool) + Send>;
+
+fn book() -> (Book, Receiver<u64>) {
+    let (books, booked) = mpsc::channel();
+    (Box::new(move |number, _, _| books.send(*number).expect("the test listens")), booked)
+}
+
+/// A ring of `Checked` with its producer.
+struct Test {
+    producer: CheckedProducer,
+    running: CheckedRunning<Elsewhere, Elsewhere>,
+    options: Options,
+    folder: TempDir,
+}
+
+impl Test {
+    fn new(then: OnDeath) -> Self {
+        let folder = folder();
+        let options = Options::new("numbers").folder(folder.path()).on_death("check", then);
+        let checked = Checked { check: Elsewhere, book: Elsewhere };
+        let (producer, running) = checked.pipeline().create(&options).expect("it is free");
+        Self { producer, running, options, folder }
+    }
+
+    fn start_check(&self) -> Other {
+        let mut check = Other::start("check", self.folder.path());
+        assert_eq!(check.line(), "ready");
+        check
+    }
+
+    fn start_book(&self) -> (CheckedRunning<Elsewhere, Book>, Receiver<u64>) {
+        let (book, booked) = book();
+        (Checked { check: Elsewhere, book }.pipeline().attach(&self.options).expect("it attaches"), booked)
+    }
+
+    /// Publishes the numbers, and waits until they have passed `check`.
+    fn pass(&mut self, numbers: Range<u64>) {
+        for number in numbers.clone() {
+            self.producer.publish(|event| *event = number).expect("it is open");
+        }
+        while self.running.monitor().stages()[0].cursor < numbers.end as Sequence {
+            thread::yield_now();
+        }
+    }
+}
+
+#[test]
+fn skipped_filter_withholds_what_it_had_withheld_and_nothing_more() {
+    within("skipped filter withholds what it had withheld and nothing more", || {
+        let mut test = Test::new(OnDeath::Skip);
+        let mut check = test.start_check();
+        test.pass(0..4);
+        check.kill();
+        test.pass(4..6);
+        let (running, booked) = test.start_book();
+        // Later laps use the marks of the withheld events again.
+        test.pass(6..200);
+        drop(test.producer);
+        running.join().expect("no stage fails");
+        assert_eq!(Vec::from_iter(booked), Vec::from_iter([0, 2].into_iter().chain(4..200)));
+    });
+}
+
+#[test]
+fn filter_whose_death_ends_the_pipeline_withholds_what_it_had_withheld() {
+    within("filter whose death ends the pipeline withholds what it had withheld", || {
+        let mut test = Test::new(OnDeath::End);
+        let mut check = test.start_check();
+        test.pass(0..4);
+        check.kill();
+        while !test.running.monitor().snapshot().stages[0].ended {
+            thread::yield_now();
+        }
+        let (running, booked) = test.start_book();
+        running.join().map(drop).expect_err("the death is a failure");
+        assert_eq!(Vec::from_iter(booked.try_iter()), [0, 2]);
+    });
+}
+
+#[test]
+fn filter_that_died_in_its_first_batch_decides_again() {
+    within("filter that died in its first batch decides again", || {
+        let mut test = Test::new(OnDeath::Hold);
+        for number in [1, STUCK] {
+            test.producer.publish(|event| *event = number).expect("it is open");
+        }
+        let mut check = Other::start("check", test.folder.path());
+        while check.line() != "stuck" {}
+        check.kill();
+        let check =
+            |number: &u64, _: Sequence, _: bool| if *number == 1 { Filter::Pass } else { Filter::Withhold };
+        let (book, booked) = book();
+        let running = Checked { check, book }.pipeline().attach(&test.options).expect("it attaches");
+        drop(test.producer);
+        running.join().expect("no stage fails");
+        assert_eq!(Vec::from_iter(booked), [1]);
+    });
+}
+
+#[test]
+fn quick_restart_does_not_hide_a_death_that_ends_the_pipeline() {
+    within("quick restart does not hide a death that ends the pipeline", || {
+        let test = Test::new(OnDeath::End);
+        let mut first = test.start_check();
+        first.kill();
+        let (check, book) = (|_: &u64, _: Sequence, _: bool| {}, book().0);
+        let _again = Checked { check, book }.pipeline().attach(&test.options).expect("`book` hasn't ended");
+        drop(test.producer);
+        let failure = test.running.join().map(drop).expect_err("the death is a failure");
+        assert_eq!(Died::of(&failure), Some(Died { pid: first.child.id() }));
+    });
+}
+
+#[test]
+fn stage_behind_a_released_poller_is_skipped() {
+    within("stage behind a released poller is skipped", || {
+        let (folder, (book, booked)) = (folder(), book());
+        let options = Options::new("numbers").folder(folder.path()).on_death("check", OnDeath::Skip);
+        let polled = Polled { check: Elsewhere, book }.pipeline();
+        let (mut producer, running, pollers) = polled.create_with_pollers(options).expect("it is free");
+        drop(pollers);
+        let mut check = Other::start("polled", folder.path());
+        assert_eq!(check.line(), "ready");
+        check.kill();
+        for number in 0..20 {
+            producer.publish(|event| *event = number).expect("it is open");
+        }
+        drop(producer);
+        running.join().expect("no stage fails");
+        assert_eq!(Vec::from_iter(booked), Vec::from_iter(0..20));
+    });
+}
+
+#[test]
+fn refused_restart_leaves_the_stage_skipped() {
+    within("refused restart leaves the stage skipped", || {
+        let mut test = Test::new(OnDeath::Skip);
+        let _book = test.start_book();
+        test.start_check().kill();
+        test.pass(0..2);
+        let (check, book) = (|_: &u64, _: Sequence, _: bool| {}, book().0);
+        let refused = Checked { check, book }.pipeline().attach(&test.options).map(drop);
+        assert!(matches!(refused, Err(Error::Owned { .. })), "{refused:?}");
+        test.pass(2..200);
+        drop(test.producer);
+        test.running.join().expect("no stage fails");
+    });
+}
+
+/// Nothing holds back the producer for it any more, so it would read slots that are being written.
+#[test]
+fn released_poller_does_not_come_back() {
+    within("released poller does not come back", || {
+        let folder = folder();
+        let options = Options::new("numbers").folder(folder.path());
+        let polled = || Polled { check: Elsewhere, book: Elsewhere }.pipeline();
+        let (mut producer, _running) = polled().create(&options).expect("it is free");
+        drop(polled().attach_with_pollers(&options).expect("it attaches"));
+        let ring = Ring::open(&options).expect("it is there");
+        while ring.owners()[1].status != Status::Left {
+            thread::yield_now();
+        }
+        producer.publish(|_| {}).expect("it is open");
+        let (_again, mut pollers) = polled().attach_with_pollers(&options).expect("it attaches");
+        let said = pollers.look.poll(|_, _, _| ()).expect_err("it has ended").to_string();
+        assert!(said.contains("`look` was released"), "{said}");
+    });
+}
+
+#[test]
+fn skipped_poller_comes_back_where_the_skipping_ends() {
+    within("skipped poller comes back where the skipping ends", || {
+        // The skipping must go on while the poller starts, which it does in some rounds only.
+        for _ in 0..10 {
+            let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
+            let options = Options::new("numbers").folder(folder.path()).on_death("look", OnDeath::Skip);
+            let (mut producer, running) =
+                Polled { check: pass, book: pass }.pipeline().create(&options).expect("it is free");
+            let mut first = Other::start("poller", folder.path());
+            assert_eq!(first.line(), "ready");
+            first.kill();
+            thread::spawn(move || (0..).try_for_each(|n| producer.publish(|event| *event = n).map(drop)));
+            while running.monitor().published() < 100 {
+                thread::yield_now();
+            }
+            let again = Polled { check: Elsewhere, book: Elsewhere }.pipeline();
+            let (_again, mut pollers) = again.attach_with_pollers(&options).expect("it attaches");
+            let check = |number: &u64, sequence: Sequence, _: bool| assert_eq!(*number, sequence as u64);
+            let polled = pollers.look.poll_within(LIMIT, check).expect("it is open");
+            assert!(!matches!(polled, Poll::Idle | Poll::Gated));
+        }
+    });
+}
+
+/// Later stages would get what it had half written.
+#[test]
+fn stage_that_writes_cannot_be_skipped() {
+    let folder = folder();
+    let options = Options::new("numbers").folder(folder.path()).on_death("change", OnDeath::Skip);
+    let refused = Changed { change: Elsewhere, book: Elsewhere }.pipeline().create(options).map(drop);
+    let said = refused.expect_err("it writes").to_string();
+    assert!(said.contains("stage `change` can't be skipped"), "{said}");
+}
