@@ -176,6 +176,10 @@ impl Replication {
 
     /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
     pub fn ask_to_lead(&self, limit: Duration) {
+        // A leader might read the command only after a later handover, and would then take the lead back.
+        if self.status.borrow().role == Role::Leader {
+            return;
+        }
         // A full queue has promotions already, and a thread that has ended can't lead.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
