@@ -18,6 +18,15 @@ use crate::random::Random;
 /// The steps of a program, with how often it reaches each.
 pub type Steps = BTreeMap<String, u64>;
 
+/// Counts how often each step was reached.
+pub(crate) fn count(reached: impl IntoIterator<Item = String>) -> Steps {
+    let mut steps = Steps::new();
+    for step in reached {
+        *steps.entry(step).or_default() += 1;
+    }
+    steps
+}
+
 /// Where a program is killed: when it reaches the step for the `pass`-th time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kill {
@@ -126,10 +135,7 @@ impl Harness {
         if !status.success() {
             return Err(scratch.failed(status));
         }
-        let mut steps = Steps::new();
-        for step in scratch.lines(STEPS)? {
-            *steps.entry(step).or_default() += 1;
-        }
+        let steps = count(scratch.lines(STEPS)?);
         if steps.is_empty() { Err(Error::NoSteps) } else { Ok(steps) }
     }
 

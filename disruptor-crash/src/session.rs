@@ -5,15 +5,17 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::child::{DIRECTORY, KILL, REPORT, TOLD};
+use crate::child::{DIRECTORY, KILL, REPORT, STEPS, TOLD};
 use crate::disk::KEPT;
-use crate::{Error, Kill};
+use crate::harness::count;
+use crate::{Error, Kill, Steps};
 
 /// A running program that names its steps with [`point`](crate::point) and reports with
 /// [`tell`](crate::tell), under a harness of your own.
 #[derive(Debug)]
 pub struct Session {
     told: PathBuf,
+    steps: PathBuf,
     /// How many bytes of the reports were read.
     read: u64,
 }
@@ -34,7 +36,16 @@ impl Session {
         fs::create_dir_all(&kept).map_err(Error::io("create", &kept))?;
         let plan = kill.map_or_else(|| "record".to_owned(), |Kill { step, pass }| format!("{step}:{pass}"));
         command.env(DIRECTORY, directory).env(REPORT, report).env(KILL, plan);
-        Ok(Self { told: report.join(TOLD), read: 0 })
+        Ok(Self { told: report.join(TOLD), steps: report.join(STEPS), read: 0 })
+    }
+
+    /// Returns the steps that the program has reached, if it was given none at which to die.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if it has recorded none.
+    pub fn steps(&self) -> Result<Steps, Error> {
+        let text = fs::read_to_string(&self.steps).map_err(Error::io("read", &self.steps))?;
+        Ok(count(text.lines().map(str::to_owned)))
     }
 
     /// Returns what the program has told since the last call. This also works after its death.

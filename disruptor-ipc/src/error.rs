@@ -28,7 +28,10 @@ pub enum Error {
         ring: String,
     },
     /// Another process has the producer or the stage.
-    #[error("ring `{ring}`: {owner}; end that process first, or leave this part to it (`Elsewhere`)")]
+    #[error(
+        "ring `{ring}`: {owner}; end that process first, or leave this part to it (`Elsewhere`, \
+         `Options::stages`)"
+    )]
     Owned {
         /// The ring's name.
         ring: String,
@@ -38,7 +41,8 @@ pub enum Error {
     /// The ring was made by a process with another declaration.
     #[error(
         "ring `{ring}` was made with another declaration: there `{there}`, here `{here}`; build all \
-         processes from the same source, and end those of the old build"
+         processes from the same source, and end those of the old build; `Options::discard` or `disruptor ring \
+         clean` gives up the events that they leave"
     )]
     Differs {
         /// The ring's name.
@@ -136,6 +140,18 @@ pub enum Error {
         file: PathBuf,
         /// What is wrong with it.
         reason: &'static str,
+    },
+    /// The file belongs to another user.
+    #[error(
+        "{} belongs to the user with id {user}: run as that user, choose another name or folder, or trust that \
+         user with `Options::trust_user`",
+        .file.display()
+    )]
+    OtherUser {
+        /// The file.
+        file: PathBuf,
+        /// The id of its user.
+        user: u32,
     },
     /// The pipeline's threads couldn't start.
     #[error(transparent)]

@@ -48,9 +48,9 @@ use std::ptr;
 /// everything that processes must agree on. `is_valid` returns true only if the bytes are a value.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between processes",
-    label = "this may contain a pointer, which means nothing in another process",
+    label = "not known to be free of pointers, with a layout that other processes can check",
     note = "use `Text<32>` for text, `Bytes<256>` for bytes, and arrays for lists; derive `Shareable` for \
-            structs and enums of your own"
+            structs and enums of your own, also in place of tuples and `Option`"
 )]
 pub unsafe trait Shareable: Sized + Send + Sync + 'static {
     /// Returns true if every pattern of bits is a value, in one `field` or in all.

@@ -10,14 +10,16 @@ use std::str;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use disruptor_runtime::Sequence;
-use disruptor_runtime::processes::{FailureText, Futex, Layout};
+use disruptor_runtime::processes::{FailureText, Futex, Layout, Notes};
 use memmap2::{MmapOptions, MmapRaw};
 
-use crate::{OnDeath, Shareable as _, Text};
+use crate::{OnDeath, Shareable as _, Text, point};
 
 /// The size of the pages that processes can share.
 pub(crate) const PAGE: usize = 4096;
 const MAGIC: [u8; 8] = *b"disrupt\n";
+/// The notes begin with a count that a producer may write often, so they share no cache line with the marks.
+const NOTES_ALIGN: usize = 128;
 
 /// The state of a ring, which only ever rises.
 pub(crate) const CLOSING: u32 = 1;
@@ -46,10 +48,12 @@ pub(crate) struct Header {
 /// The first failure of a stage.
 #[repr(C)]
 struct Failure {
-    /// 0 while there is none, 1 while a process writes it down, 2 afterwards.
+    /// [`WRITTEN`] once the text is complete.
     written: AtomicU32,
     text: UnsafeCell<Written>,
 }
+
+const WRITTEN: u32 = 2;
 
 #[repr(C)]
 struct Written {
@@ -123,12 +127,18 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Raise this whenever the layout of the file, or of the runtime's words, changes.
+    /// The format of new files. Raise it whenever their layout, that of the runtime's words, or the meaning of
+    /// their locks changes. `docs/processes.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
-            Self::Ring => 1,
-            Self::Tap => 2,
+            Self::Ring => 2,
+            Self::Tap => 3,
         }
+    }
+
+    /// Returns how many words of notes follow the marks, in a file with this version and these stages.
+    fn notes(self, version: u32, stages: usize) -> usize {
+        if self == Self::Ring && version > 1 { Notes::words(stages) } else { 0 }
     }
 }
 
@@ -155,9 +165,9 @@ pub(crate) struct Front(MmapRaw);
 impl Front {
     /// Writes the front of an empty file, which gets the size of the whole ring.
     pub(crate) fn create(file: &File, parts: &Parts<'_>) -> io::Result<Self> {
-        let marks = (parts.seats - 1) * parts.layout.mark_words * size_of::<u64>();
-        let before_marks = marks_at(parts.seats, parts.text.len());
-        let front_bytes = (before_marks + marks).next_multiple_of(PAGE);
+        let notes = parts.kind.notes(parts.kind.version(), parts.seats - 1);
+        let end = end_of_front(parts.seats, parts.text.len(), parts.layout.mark_words, notes);
+        let front_bytes = end.ok_or(io::ErrorKind::OutOfMemory)?.next_multiple_of(PAGE);
         allocate(file, front_bytes + parts.layout.bytes)?;
         let map = MmapOptions::new().len(front_bytes).map_raw(file)?;
         let place = map.as_mut_ptr();
@@ -209,17 +219,15 @@ impl Front {
         if found != kind as u32 {
             return Ok(Err("it is the other of a ring and a tap"));
         }
-        // Taps of version 1 have the same front, so they can be inspected and replaced. Observers refuse them.
-        if version != kind.version() && (kind, version) != (Kind::Tap, 1) {
+        if !(1..=kind.version()).contains(&version) {
             return Ok(Err(
                 "another version of disruptor-ipc has made it; use the same one, or remove the file",
             ));
         }
-        let needed = (seats.checked_sub(1))
-            .and_then(|stages| stages.checked_mul(marks)?.checked_mul(size_of::<u64>()))
-            .and_then(|marks| marks.checked_add(marks_at(seats, text.min(length))));
-        let whole = front.checked_add(rest);
-        if text > length || needed.is_none_or(|needed| needed > front) || whole != Some(length) {
+        let needed =
+            end_of_front(seats, text.min(length), marks, kind.notes(version, seats.saturating_sub(1)));
+        let fits = needed.is_some_and(|needed| needed <= front) && front.is_multiple_of(PAGE);
+        if text > length || !fits || front.checked_add(rest) != Some(length) {
             return Ok(Err("its size is wrong"));
         }
         let this = Self(MmapOptions::new().len(front).map_raw(file)?);
@@ -234,6 +242,11 @@ impl Front {
     /// True if this version of the crate writes the same format.
     pub(crate) fn is_current(&self) -> bool {
         self.header().version == self.kind().version()
+    }
+
+    /// True if this version of the crate can use the memory after the front. Taps of version 1 have other slots.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.kind() == Kind::Ring || self.header().version > 1
     }
 
     pub(crate) fn kind(&self) -> Kind {
@@ -271,12 +284,25 @@ impl Front {
         unsafe { self.0.as_ptr().add(marks_at(header.seats as usize, header.text_bytes)).cast() }
     }
 
+    /// The words of the runtime's notes.
+    pub(crate) fn notes(&self) -> &[AtomicU64] {
+        let (header, seats) = (self.header(), self.seats().len());
+        let notes = self.kind().notes(header.version, seats - 1);
+        let end = end_of_front(seats, header.text_bytes, header.layout.mark_words, notes);
+        let at = end.expect("`open` has checked it") - notes * size_of::<u64>();
+        // SAFETY: the notes end the front, which is mapped, and they are atomics.
+        unsafe { slice::from_raw_parts(self.0.as_ptr().add(at).cast(), notes) }
+    }
+
     /// Writes down a failure, unless there is one. `died` is the process that has died, or 0. Returns true if
-    /// this was the first.
-    pub(crate) fn fail(&self, failure: &FailureText, died: u32) -> bool {
+    /// this was the first. If the caller dies meanwhile, the next one writes its own.
+    ///
+    /// # Safety
+    /// No other thread of any process calls this at the same time.
+    pub(crate) unsafe fn fail(&self, failure: &FailureText, died: u32) -> bool {
         let record = &self.header().failure;
-        // Relaxed: only this process writes from now on, and publishes it below.
-        if record.written.compare_exchange(0, 1, Ordering::Relaxed, Ordering::Relaxed).is_err() {
+        // Relaxed: the caller's lock orders it after the last call.
+        if record.written.load(Ordering::Relaxed) == WRITTEN {
             return false;
         }
         let written = Written {
@@ -287,10 +313,11 @@ impl Front {
             thread: Text::cut(&failure.thread),
             cause: Text::cut(&failure.cause),
         };
-        // SAFETY: the exchange has succeeded for this process alone, and nobody reads before the store.
+        // SAFETY: no other thread writes now, and nobody reads before the store.
         unsafe { record.text.get().write(written) };
+        point("failure.half_written");
         // Release: pairs with `failure`.
-        record.written.store(2, Ordering::Release);
+        record.written.store(WRITTEN, Ordering::Release);
         true
     }
 
@@ -298,7 +325,7 @@ impl Front {
     pub(crate) fn failure(&self) -> Option<(FailureText, u32)> {
         let record = &self.header().failure;
         // Acquire: pairs with `fail`.
-        if record.written.load(Ordering::Acquire) != 2 {
+        if record.written.load(Ordering::Acquire) != WRITTEN {
             return None;
         }
         let text = record.text.get();
@@ -327,6 +354,13 @@ fn text_at(seats: usize) -> usize {
 
 fn marks_at(seats: usize, text: usize) -> usize {
     (text_at(seats) + text).next_multiple_of(align_of::<AtomicU64>())
+}
+
+/// Returns where the marks and the notes end, with this number of words for the marks of each stage.
+fn end_of_front(seats: usize, text: usize, marks: usize, notes: usize) -> Option<usize> {
+    let marks = seats.checked_sub(1)?.checked_mul(marks)?.checked_mul(size_of::<u64>())?;
+    let notes_at = marks_at(seats, text).checked_add(marks)?.checked_next_multiple_of(NOTES_ALIGN)?;
+    notes_at.checked_add(notes * size_of::<u64>())
 }
 
 /// Gives a file this size, and the memory for it: a write to the mapping would otherwise kill the process
@@ -366,9 +400,10 @@ mod tests {
             panic: true,
             cause: cause.to_owned(),
         };
-        assert!(
-            made.failure().is_none() && made.fail(&failure("first"), 7) && !made.fail(&failure("second"), 0)
-        );
+        assert!(made.failure().is_none());
+        // SAFETY: there is no other thread.
+        assert!(unsafe { made.fail(&failure("first"), 7) && !made.fail(&failure("second"), 0) });
+        assert_eq!(front.notes().len(), Notes::words(2));
         let (text, died) = front.failure().expect("the first");
         assert_eq!((text.cause.as_str(), text.sequence, text.panic, died), ("first", 4, true, 7));
     }

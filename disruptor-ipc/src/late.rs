@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use disruptor_runtime::{JoinError, StateSnapshot, TimedBatchError, TimedPublishError};
 
+use crate::declaration::{stages, upstreams};
 use crate::error::{Owner, Status};
 use crate::ring::Ring;
-use crate::segment::{PRODUCER, stages, upstreams};
+use crate::segment::PRODUCER;
 
 /// The error of a call with a deadline, and the processes that were in its way: see [`Ring::explain`].
 #[derive(Clone, Debug)]

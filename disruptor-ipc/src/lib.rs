@@ -43,6 +43,8 @@ extern crate self as disruptor_ipc;
 
 #[cfg(target_os = "linux")]
 mod claims;
+#[cfg(target_os = "linux")]
+mod declaration;
 mod error;
 mod event;
 #[cfg(target_os = "linux")]
@@ -79,3 +81,10 @@ pub use processes::{Processes, WithPollers};
 #[cfg(target_os = "linux")]
 pub use ring::Ring;
 pub use text::{Bytes, Text, TooLong};
+
+/// Names a step at which tests may kill the process.
+#[cfg(target_os = "linux")]
+fn point(_step: &str) {
+    #[cfg(feature = "faults")]
+    disruptor_crash::point(_step);
+}

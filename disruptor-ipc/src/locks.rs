@@ -11,13 +11,16 @@ use std::os::fd::AsRawFd;
 pub(crate) const MEMBERS: usize = 1 << 30;
 /// The byte that a process locks while it changes what the ring's name refers to.
 pub(crate) const NAME: usize = MEMBERS + 1;
+/// The byte that a process locks while it writes down a failure.
+pub(crate) const FAILURE: usize = MEMBERS + 2;
 
 /// Locks a byte for this process alone. Returns false if another one has locked it.
 pub(crate) fn lock(file: &File, byte: usize) -> io::Result<bool> {
     set(file, byte, libc::F_WRLCK)
 }
 
-/// Locks a byte together with others that do the same. Returns false if somebody has locked it alone.
+/// Locks a byte together with others that do the same. Returns false if somebody else has locked it alone.
+/// If this process has, its lock changes in one step.
 pub(crate) fn share(file: &File, byte: usize) -> io::Result<bool> {
     set(file, byte, libc::F_RDLCK)
 }
@@ -28,11 +31,24 @@ pub(crate) fn release(file: &File, byte: usize) {
     let _ = set(file, byte, libc::F_UNLCK);
 }
 
-/// Returns true if somebody else has locked the byte in any way.
-pub(crate) fn is_locked(file: &File, byte: usize) -> io::Result<bool> {
+/// How somebody has locked a byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lock {
+    /// By [`lock`].
+    Alone,
+    /// By [`share`].
+    Shared,
+}
+
+/// Returns how somebody else has locked the byte, if anybody has.
+pub(crate) fn held(file: &File, byte: usize) -> io::Result<Option<Lock>> {
     let mut range = range(byte, libc::F_WRLCK);
     call(file, libc::F_OFD_GETLK, &mut range)?;
-    Ok(range.l_type != libc::F_UNLCK as libc::c_short)
+    Ok(match range.l_type.into() {
+        libc::F_WRLCK => Some(Lock::Alone),
+        libc::F_RDLCK => Some(Lock::Shared),
+        _ => None,
+    })
 }
 
 fn set(file: &File, byte: usize, kind: libc::c_int) -> io::Result<bool> {
@@ -76,12 +92,15 @@ mod tests {
         let (one, other) = (open(), open());
         assert!(lock(&one, 3).expect("a lock") && lock(&one, 3).expect("the same again"));
         assert!(!lock(&other, 3).expect("an answer") && lock(&other, 4).expect("another byte"));
-        assert!(is_locked(&other, 3).expect("an answer") && !is_locked(&one, 3).expect("an answer"));
+        let held = |file: &File| held(file, 3).expect("an answer");
+        assert_eq!((held(&other), held(&one)), (Some(Lock::Alone), None));
+        assert!(share(&one, 3).expect("it changes") && !lock(&other, 3).expect("an answer"));
+        assert_eq!(held(&other), Some(Lock::Shared));
         assert!(share(&one, MEMBERS).expect("shared") && share(&other, MEMBERS).expect("shared"));
         assert!(!lock(&one, MEMBERS).expect("an answer"));
         drop(other);
         assert!(lock(&one, MEMBERS).expect("the other has gone"));
         release(&one, 3);
-        assert!(!is_locked(&open(), 3).expect("an answer"));
+        assert_eq!(held(&open()), None);
     }
 }

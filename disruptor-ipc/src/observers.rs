@@ -1,14 +1,13 @@
 //! Observers: programs that read a pipeline's events without being part of its declaration.
 //!
-//! A [`Tap`] is a stage that copies each event into a second ring, as atomic words with a stamp. Observers
-//! read copies, and see by the stamp if the copy was overwritten meanwhile. So one that is too slow can be
-//! left behind at any time, even if its process is stopped in the middle of a read.
+//! A [`Tap`] is a stage that copies each event into a second ring, from which observers read. That ring is in the
+//! runtime's module `tap`, where models check it. This module adds its file, the event's type, and deaths.
 
 mod copy;
 mod file;
+mod memory;
 mod observer;
 mod tap;
-mod words;
 
 pub use file::{Holder, TapFile};
 pub use observer::{Observed, Observer, Watch};

@@ -31,6 +31,7 @@ pub struct Options {
     pub(crate) on_death: Vec<(String, OnDeath)>,
     pub(crate) on_producer_death: OnDeath,
     pub(crate) discard: bool,
+    pub(crate) users: Vec<u32>,
 }
 
 /// Where rings lie unless a program says otherwise: a file system in memory.
@@ -47,6 +48,7 @@ impl Options {
             on_death: Vec::new(),
             on_producer_death: OnDeath::Hold,
             discard: false,
+            users: Vec::new(),
         }
     }
 
@@ -93,6 +95,13 @@ impl Options {
     /// handled.
     pub fn discard(mut self) -> Self {
         self.discard = true;
+        self
+    }
+
+    /// Also uses a ring or tap whose file belongs to the user with this id, and not only one of this process's
+    /// user or of root. That user can then make this process do anything.
+    pub fn trust_user(mut self, id: u32) -> Self {
+        self.users.push(id);
         self
     }
 }

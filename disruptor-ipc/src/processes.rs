@@ -12,9 +12,12 @@ use crate::options::Options;
 
 /// Starts a declared pipeline whose stages run in several processes.
 ///
-/// It is implemented for the pipelines of `disruptor!` whose events are [`Shareable`]. Waits, shards, fused
+/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Waits, shards, fused
 /// stages, error policies and `Running` work as in one process.
 pub trait Processes: Sized {
+    /// The type of the events.
+    // The methods require `Shareable`, not the trait: only then does rustc show that trait's advice.
+    type Event;
     /// The producer. That of a named pipeline `Orders` is also called `OrdersProducer`.
     type Producer;
     /// The handlers, which a join returns.
@@ -32,7 +35,9 @@ pub trait Processes: Sized {
     ///
     /// # Errors
     /// [`Error::Owned`] if a living process has the producer or one of the stages, and others.
-    fn create(self, ring: impl Into<Options>) -> Result<(Self::Producer, Running<Self::Handlers>), Error>;
+    fn create(self, ring: impl Into<Options>) -> Result<(Self::Producer, Running<Self::Handlers>), Error>
+    where
+        Self::Event: Shareable;
 
     /// Starts the stages of this process on a ring that another process has created. A stage whose process
     /// has died goes on where it was, and gets up to a batch of events a second time.
@@ -42,7 +47,9 @@ pub trait Processes: Sized {
     /// # Errors
     /// [`Error::NoRing`] if there is no such ring, [`Error::Owned`] if a living process has one of the
     /// stages, [`Error::Differs`] if the processes don't share a declaration, and others.
-    fn attach(self, ring: impl Into<Options>) -> Result<Running<Self::Handlers>, Error>;
+    fn attach(self, ring: impl Into<Options>) -> Result<Running<Self::Handlers>, Error>
+    where
+        Self::Event: Shareable;
 
     /// Does the same as [`create`](Self::create), and takes the pollers for this process. With the other
     /// methods, they are left to other processes.
@@ -51,7 +58,9 @@ pub trait Processes: Sized {
     ///
     /// # Errors
     /// Like [`create`](Self::create).
-    fn create_with_pollers(self, ring: impl Into<Options>) -> Result<WithPollers<Self>, Error>;
+    fn create_with_pollers(self, ring: impl Into<Options>) -> Result<WithPollers<Self>, Error>
+    where
+        Self::Event: Shareable;
 
     /// Does the same as [`attach`](Self::attach), and takes the pollers for this process.
     ///
@@ -64,7 +73,9 @@ pub trait Processes: Sized {
     fn attach_with_pollers(
         self,
         ring: impl Into<Options>,
-    ) -> Result<(Running<Self::Handlers>, Self::Pollers), Error>;
+    ) -> Result<(Running<Self::Handlers>, Self::Pollers), Error>
+    where
+        Self::Event: Shareable;
 }
 
 /// What [`Processes::create_with_pollers`] returns: the producer, the running pipeline and the pollers.
@@ -78,30 +89,43 @@ impl<S, I, E, P, W, const N: usize, const COUNT: usize> Processes for Pipeline<S
 where
     S: StageSet<MemoryOf<E, P, N, COUNT>, W> + 'static,
     I: FnMut() -> E,
-    E: Shareable,
+    E: 'static,
     P: Publication + 'static,
     W: Wait,
 {
+    type Event = E;
     type Producer = Producer<(MemoryOf<E, P, N, COUNT>, S::Gates, W, S::First)>;
     type Handlers = S::Handlers;
     type Pollers = S::Pollers;
 
-    fn create(self, ring: impl Into<Options>) -> Result<(Self::Producer, Running<Self::Handlers>), Error> {
+    fn create(self, ring: impl Into<Options>) -> Result<(Self::Producer, Running<Self::Handlers>), Error>
+    where
+        E: Shareable,
+    {
         start::create(self, &ring.into(), false).map(|(producer, running, _)| (producer, running))
     }
 
-    fn attach(self, ring: impl Into<Options>) -> Result<Running<Self::Handlers>, Error> {
+    fn attach(self, ring: impl Into<Options>) -> Result<Running<Self::Handlers>, Error>
+    where
+        E: Shareable,
+    {
         start::attach(self, &ring.into(), false).map(|(running, _)| running)
     }
 
-    fn create_with_pollers(self, ring: impl Into<Options>) -> Result<WithPollers<Self>, Error> {
+    fn create_with_pollers(self, ring: impl Into<Options>) -> Result<WithPollers<Self>, Error>
+    where
+        E: Shareable,
+    {
         start::create(self, &ring.into(), true)
     }
 
     fn attach_with_pollers(
         self,
         ring: impl Into<Options>,
-    ) -> Result<(Running<Self::Handlers>, Self::Pollers), Error> {
+    ) -> Result<(Running<Self::Handlers>, Self::Pollers), Error>
+    where
+        E: Shareable,
+    {
         start::attach(self, &ring.into(), true)
     }
 }

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use disruptor_runtime::processes::{self, Outline};
+use disruptor_runtime::processes::{self, Notes, Outline};
 use disruptor_runtime::{Sequence, Snapshot, StateSnapshot};
 
+use crate::declaration::stages;
 use crate::error::{Error, Missing, Owner, Status};
 use crate::front::Kind;
 use crate::options::{FOLDER, Options};
-use crate::segment::{PREFIX, Segment, names, stages};
+use crate::segment::{PREFIX, Segment, names};
 
 /// A ring as seen from outside: who uses it, how far its stages are, and whether it can go.
 ///
@@ -44,6 +45,12 @@ impl Ring {
     }
 
     pub(crate) fn of(segment: Segment) -> Result<Self, Error> {
+        let front = &segment.front;
+        let words = stages(front.text()).try_fold(0_usize, |words, (_, workers)| words.checked_add(workers));
+        let seats = front.seats().len() - 1;
+        if words != Some(seats) || !processes::has_stages(&front.header().layout, seats) {
+            return Err(segment.damaged());
+        }
         let memory = segment.map_to_read().map_err(|source| segment.refused("map its file", source))?;
         Ok(Self { segment, memory: Memory(memory) })
     }
@@ -88,6 +95,7 @@ impl Ring {
             stages: stages(front.text()).map(|(stage, workers)| (stage.to_owned(), workers)).collect(),
             failure: front.failure().map(|(failure, _)| failure),
             closing: header.state.load(Ordering::Acquire) != 0,
+            dropped: Notes::new(front.notes()).dropped().unwrap_or(0),
         };
         // SAFETY: the file was checked when it was opened: this version has made it for these stages.
         unsafe {
@@ -108,19 +116,42 @@ impl Ring {
         (0..self.segment.front.seats().len()).map(|seat| self.segment.owner(seat)).collect()
     }
 
-    /// Waits until a process runs each stage. Call it before the first event, if no event may wait for a
-    /// stage that isn't there.
+    /// Waits until a process runs each stage that the pipeline needs: all but those that are skipped or have
+    /// ended. Call it before the first event, if no event may wait for a stage that isn't there.
     ///
     /// # Errors
     /// [`Error::NotReady`] with the missing stages, if the limit has passed first.
     pub fn wait_ready(&self, limit: Duration) -> Result<(), Error> {
+        self.wait_for_owners(limit, |word, owner| owner.status != Status::Skipped && !self.position(word).1)
+    }
+
+    /// Waits until a process runs each of these stages. Events for the others wait in the ring.
+    ///
+    /// # Errors
+    /// [`Error::NotReady`] with the missing stages, if the limit has passed first; [`Error::NoStage`] for an
+    /// unknown name.
+    pub fn wait_ready_for(&self, required: &[&str], limit: Duration) -> Result<(), Error> {
+        let known: Vec<_> = stages(self.declaration()).map(|(stage, _)| stage.to_owned()).collect();
+        if let Some(stage) = required.iter().find(|stage| !known.iter().any(|known| known == *stage)) {
+            return Err(Error::NoStage { stage: (*stage).to_owned(), known });
+        }
+        self.wait_for_owners(limit, |word, _| required.contains(&self.segment.stage(word).0))
+    }
+
+    /// Waits until each required stage has a living process. `is_required` gets a progress word and its owner.
+    fn wait_for_owners(
+        &self,
+        limit: Duration,
+        is_required: impl Fn(usize, &Owner) -> bool,
+    ) -> Result<(), Error> {
         let begun = Instant::now();
         loop {
             let news = &self.segment.front.header().news;
             let seen = news.count();
-            let absent = self.owners().into_iter().skip(1).filter(|owner| !owner.status.is_alive());
+            let owners = self.owners().into_iter().skip(1).enumerate();
+            let absent = owners.filter(|(word, owner)| !owner.status.is_alive() && is_required(*word, owner));
             let missing: Vec<_> = absent
-                .map(|Owner { stage, pid, .. }| Missing { stage: stage.unwrap_or_default(), pid })
+                .map(|(_, Owner { stage, pid, .. })| Missing { stage: stage.unwrap_or_default(), pid })
                 .collect();
             if missing.is_empty() {
                 return Ok(());
@@ -138,12 +169,7 @@ impl Ring {
     /// # Errors
     /// [`Error::Owned`] with a process that still has a part.
     pub fn remove(self) -> Result<(), Error> {
-        let alive = |owner: &Owner| owner.status.is_alive() || owner.status == Status::Skipped;
-        if let Some(owner) = self.owners().into_iter().find(alive) {
-            return Err(Error::Owned { ring: self.segment.name.clone(), owner });
-        }
-        self.segment.unlink();
-        Ok(())
+        self.segment.unlink_if_unused()
     }
 
     /// Returns the first stage that hasn't handled everything, with the number of its events.

@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering, fence};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::BoxError;
@@ -21,10 +21,12 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use self::seats::Before;
 pub(crate) use self::seats::is_stopped;
+use crate::declaration::{difference, stages};
 use crate::error::{Died, Error};
 use crate::front::{CLOSING, Front, HALTED, Kind, PAGE, Parts, SeatState};
-use crate::locks::{self, MEMBERS, NAME};
+use crate::locks::{self, FAILURE, MEMBERS, NAME};
 use crate::options::Options;
+use crate::point;
 use crate::processes::Reason;
 
 /// Files of rings are called this, followed by the ring's name.
@@ -51,6 +53,8 @@ pub(crate) struct Segment {
     mine: Mutex<BTreeMap<usize, Option<Before>>>,
     /// Where the pipeline's memory is mapped, while it is.
     memory: AtomicPtr<u8>,
+    /// Held by the thread that changes the name or writes down a failure.
+    turn: Mutex<()>,
 }
 
 /// Returns the file of the ring or tap with this name.
@@ -95,9 +99,13 @@ impl Segment {
     pub(crate) fn open(folder: &Path, name: &str, kind: Kind) -> Result<Option<Self>, Error> {
         let path = path(folder, name, kind)?;
         loop {
-            let file = match File::options().read(true).write(true).open(&path) {
+            let file = match File::options().read(true).write(true).custom_flags(libc::O_NOFOLLOW).open(&path)
+            {
                 Ok(file) => file,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                Err(_) if path.is_symlink() => {
+                    return Err(Error::NotARing { file: path, reason: "it is a link" });
+                }
                 Err(source) => return Err(system(name, "open its file", source)),
             };
             let front = Front::open(&file, kind).map_err(|source| system(name, "map its file", source))?;
@@ -111,14 +119,26 @@ impl Segment {
         }
     }
 
-    fn new(name: String, path: PathBuf, file: File, front: Front, is_new: bool) -> Self {
-        let (mine, memory) = (Mutex::default(), AtomicPtr::default());
-        Self { name, path, file, front: Arc::new(front), is_new, mine, memory }
+    /// Does the same for a process that uses the events. It refuses the file of a user that it doesn't trust:
+    /// anybody can put a file into `/dev/shm`, and whoever writes to a ring controls the processes that use it.
+    pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
+        let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
+        let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
+        // SAFETY: the call reads a number.
+        let is_trusted = [0, unsafe { libc::geteuid() }].contains(&user) || options.users.contains(&user);
+        if is_trusted { Ok(Some(this)) } else { Err(Error::OtherUser { file: this.path.clone(), user }) }
     }
 
-    fn join(&self) -> Result<(), Error> {
+    fn new(name: String, path: PathBuf, file: File, front: Front, is_new: bool) -> Self {
+        let (mine, memory) = (Mutex::default(), AtomicPtr::default());
+        Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn: Mutex::default() }
+    }
+
+    /// Counts this process among those that have the ring. After [`is_alone`](Self::is_alone), it lets others
+    /// join again.
+    pub(crate) fn join(&self) -> Result<(), Error> {
         let joined = locks::share(&self.file, MEMBERS).map_err(|source| self.refused("lock it", source))?;
-        // Only a process that removes the ring locks this for itself.
+        // Only a process that replaces or changes the ring locks this for itself.
         if joined { Ok(()) } else { Err(Error::Ended { ring: self.name.clone() }) }
     }
 
@@ -127,7 +147,7 @@ impl Segment {
     }
 
     /// True if the ring's name refers to this file.
-    fn has_name(&self) -> bool {
+    pub(crate) fn has_name(&self) -> bool {
         let same =
             |one: fs::Metadata, other: fs::Metadata| (one.dev(), one.ino()) == (other.dev(), other.ino());
         self.file.metadata().is_ok_and(|file| fs::metadata(&self.path).is_ok_and(|named| same(file, named)))
@@ -159,21 +179,42 @@ impl Segment {
 
     /// Takes away the ring's name, if it still refers to this file. Processes that have the ring keep it.
     pub(crate) fn unlink(&self) {
-        // With this lock, no other process changes the name between the two steps. A process that is stopped
-        // there may keep it: the name then stays, and the next `create` tries again.
-        let begun = Instant::now();
-        while !locks::lock(&self.file, NAME).unwrap_or(false) {
-            if begun.elapsed() > HAND_OVER {
-                return;
+        // With this lock, nobody changes the name between the two steps. Without it the name stays, and the next
+        // `create` tries again.
+        self.exclusively(NAME, || {
+            if self.has_name() {
+                // If it is gone already, that is as good.
+                let _ = fs::remove_file(&self.path);
+                point("ring.unnamed");
             }
-            std::thread::yield_now();
+        });
+    }
+
+    /// Calls `work` while no other thread of any process has the lock of this byte. Returns `None` if a process
+    /// keeps it, as one does that is stopped there.
+    fn exclusively<T>(&self, byte: usize, work: impl FnOnce() -> T) -> Option<T> {
+        // The threads of a process share the file's locks.
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let begun = Instant::now();
+        while !locks::lock(&self.file, byte).unwrap_or(false) {
+            if begun.elapsed() > HAND_OVER {
+                return None;
+            }
+            std::thread::sleep(Duration::from_micros(50));
         }
-        if self.has_name() {
-            // If it is gone already, that is as good.
-            let _ = fs::remove_file(&self.path);
-            point("ring.unnamed");
+        let done = work();
+        locks::release(&self.file, byte);
+        Some(done)
+    }
+
+    /// Writes down a failure, unless there is one, and tells the other processes. `died` is the process that has
+    /// died, or 0.
+    fn fail(&self, failure: &FailureText, died: u32) {
+        // SAFETY: every caller has this lock.
+        if self.exclusively(FAILURE, || unsafe { self.front.fail(failure, died) }) == Some(true) {
+            point("failure.written");
+            self.front.header().news.raise();
         }
-        locks::release(&self.file, NAME);
     }
 
     /// True if no other process has the ring. None can join until this one leaves.
@@ -182,7 +223,7 @@ impl Segment {
     }
 
     /// The stage with this progress word, and the number of the worker if there are several.
-    fn stage(&self, word: usize) -> (&str, Option<usize>) {
+    pub(crate) fn stage(&self, word: usize) -> (&str, Option<usize>) {
         let mut first = 0;
         for (stage, workers) in stages(self.front.text()) {
             if word < first + workers {
@@ -211,9 +252,7 @@ impl Segment {
             panic: false,
             cause: Died { pid }.to_string(),
         };
-        if self.front.fail(&failure, pid) {
-            self.front.header().news.raise();
-        }
+        self.fail(&failure, pid);
     }
 
     /// Maps the whole file to be read.
@@ -230,7 +269,7 @@ impl Segment {
 
     /// Fails if the ring was made with another declaration than `here`.
     pub(crate) fn compare(&self, here: &str) -> Result<(), Error> {
-        if !self.front.is_current() {
+        if !self.front.is_usable() {
             let reason = "an older version of disruptor-ipc has made it; restart its program with this one";
             return Err(Error::NotARing { file: self.path.clone(), reason });
         }
@@ -255,57 +294,6 @@ impl Segment {
         (0..self.front.seats().len() - 1)
             .filter(move |word| unsafe { !processes::stage(memory, layout, *word).1 })
     }
-}
-
-/// Names a step at which tests may kill the process.
-fn point(_step: &str) {
-    #[cfg(feature = "faults")]
-    disruptor_crash::point(_step);
-}
-
-/// Returns the first lines of two declarations that differ. If an event or a field has the same type and another
-/// layout, these are the lines of the field in it that is the cause.
-fn difference(there: &str, here: &str) -> Option<(String, String)> {
-    let lines = |text| str::lines(text).chain(["nothing more"]);
-    let mut lines = lines(there).zip(lines(here)).skip_while(|(there, here)| there == here);
-    // The lines are `event: …`, "field `a`: …", "field `a.b`: …".
-    let path = |line: &str| match line.strip_prefix("field `") {
-        Some(field) => field.split('`').next().map(|field| format!(".{field}.")),
-        None => line.starts_with("event: ").then(|| ".".to_owned()),
-    };
-    let type_of = |line: &str| line.split(',').next().map(str::to_owned);
-    let mut found = lines.next()?;
-    for (there, here) in lines {
-        if type_of(found.0) != type_of(found.1) {
-            break;
-        }
-        let is_inside =
-            path(found.0).zip(path(there)).is_some_and(|(outer, inner)| inner.starts_with(&outer));
-        if !is_inside {
-            break;
-        }
-        if there != here {
-            found = (there, here);
-        }
-    }
-    Some((found.0.to_owned(), found.1.to_owned()))
-}
-
-/// Returns the stages in a ring's text, each with the number of its workers.
-pub(crate) fn stages(text: &str) -> impl Iterator<Item = (&str, usize)> {
-    text.lines().filter_map(|line| {
-        let (stage, _) = line.strip_prefix("stage ")?.split_once(": ")?;
-        let (name, workers) = stage.split_once(" x")?;
-        Some((name, workers.parse().ok()?))
-    })
-}
-
-/// Returns the stages that a stage of a ring's text waits for, or `the producer`.
-pub(crate) fn upstreams<'a>(text: &'a str, stage: &str) -> impl Iterator<Item = &'a str> {
-    let begin = format!("stage {stage} x");
-    let line =
-        text.lines().find_map(|line| line.strip_prefix(&begin)?.split_once(": after ")).unwrap_or_default();
-    line.1.split(", with (").next().unwrap_or_default().split(", ")
 }
 
 fn system(ring: &str, action: &'static str, source: io::Error) -> Error {
@@ -353,6 +341,10 @@ unsafe impl processes::Segment for Segment {
         self.front.marks()
     }
 
+    fn notes(&self) -> &[AtomicU64] {
+        self.front.notes()
+    }
+
     fn tell(&self, news: News<'_>) {
         let header = self.front.header();
         // AcqRel: pairs with the loads of `watch`, so a process that sees the state sees what came before it.
@@ -368,9 +360,10 @@ unsafe impl processes::Segment for Segment {
                     panic: failure.is_panic(),
                     cause: failure.cause().to_string(),
                 };
-                self.front.fail(&text, 0)
+                return self.fail(&text, 0);
             }
             News::StageEnded => {
+                point("stage.ended");
                 if self.running().next().is_none() {
                     self.unlink();
                 }
@@ -379,6 +372,7 @@ unsafe impl processes::Segment for Segment {
             News::Tasks => true,
         };
         if is_news {
+            point("news.written");
             header.news.raise();
         }
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use disruptor_runtime::Failure;
 use disruptor_runtime::processes::{Member, Present};
 
-use crate::Died;
 use crate::claims::Claims;
 use crate::error::Error;
 use crate::front::{CLOSING, Front, SeatState};
 use crate::options::OnDeath;
 use crate::segment::{PRODUCER, Segment};
+use crate::{Died, point};
 
 /// How often a process looks whether the others live. What they tell it wakes this thread at once.
 pub(crate) const PERIOD: Duration = Duration::from_millis(100);
@@ -97,11 +97,10 @@ impl Watch {
     fn look_for_deaths(&self, present: &Present, segment: &Arc<Segment>) {
         for seat in 0..self.front.seats().len() {
             // The process that dealt with a death may have died in the middle of that.
-            let held = segment.seat(seat);
-            let is_pending = held.state() == SeatState::Dead
+            let is_pending = segment.seat(seat).state() == SeatState::Dead
                 && match seat.checked_sub(1) {
-                    Some(word) => held.on_death() != OnDeath::Hold && !present.stage(word).1,
-                    None => held.on_death() == OnDeath::End && !self.failed,
+                    Some(word) => !present.stage(word).1 && segment.on_death(seat) != OnDeath::Hold,
+                    None => !self.failed && segment.on_death(seat) == OnDeath::End,
                 };
             // One process deals with each death: the one that gets the seat.
             if (is_pending || segment.is_dead(seat))
@@ -125,10 +124,11 @@ impl Watch {
 
     /// Does what is declared for the death of the process that had this seat, which this one has now.
     fn bury(&self, seat: usize, present: &Present, segment: &Arc<Segment>) {
+        point("death.noticed");
         // The dead process may have moved a word, and not have woken those that wait for it.
         present.wake_all();
         let word = seat.checked_sub(1);
-        let on_death = segment.seat(seat).on_death();
+        let on_death = segment.on_death(seat);
         let has_ended = word.is_some_and(|word| present.stage(word).1);
         if has_ended || on_death == OnDeath::Hold {
             return segment.give_back(seat, SeatState::Dead);
@@ -136,7 +136,9 @@ impl Watch {
         match word {
             Some(word) if on_death == OnDeath::Skip => {
                 segment.seat(seat).wanted.store(0, Ordering::Relaxed);
+                segment.occupy(seat);
                 segment.seat(seat).set(SeatState::Skipped);
+                point("stage.skipped");
                 let (member, weak) = (self.member.clone(), Arc::downgrade(segment));
                 let name = format!("{}/skip {}", segment.name, segment.label(word));
                 if thread::Builder::new().name(name).spawn(move || skip(&member, &weak, word)).is_err() {

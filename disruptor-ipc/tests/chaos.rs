@@ -5,7 +5,9 @@
 use std::env;
 
 use disruptor_ipc::Shareable;
-use disruptor_ipc::testing::{Event, FaultTest, Part, Scenario, Trace};
+use disruptor_ipc::testing::{
+    Condition, Difference, Error, Event, FaultTest, PRODUCER, Part, Scenario, Schedule, Step, Trace, When,
+};
 use disruptor_pipeline::disruptor;
 
 #[derive(Default, Shareable)]
@@ -77,5 +79,36 @@ fn processes_that_are_killed_at_random_lose_nothing_and_keep_the_order() {
             _ => 0,
         });
         println!("seed {seed}: {} events", handled.sum::<usize>());
+    }
+}
+
+#[test]
+fn replay_names_the_kind_of_each_difference() {
+    let trace = trades().run(&Scenario::ProducerFirst.schedule(&trades())).expect("it survives");
+    let differs = |change: fn(&mut Trace)| {
+        let mut changed = trace.clone();
+        change(&mut changed);
+        match trades().replay(&changed) {
+            Err(Error::Differs(difference)) => difference,
+            other => panic!("{other:?}"),
+        }
+    };
+    let count = differs(|trace| drop(trace.entries.pop()));
+    assert_eq!(count, Difference::Count { expected: trace.entries.len() - 1, found: trace.entries.len() });
+    let content = differs(|trace| trace.entries[1].event = Event::Full);
+    assert!(matches!(content, Difference::Content { at: 1, .. }), "{content}");
+    let other = trades().run(&Scenario::LateAttach.schedule(&trades())).expect("it survives");
+    assert!(matches!(trace.compare(&other), Err(Difference::Run { .. })));
+}
+
+#[test]
+fn conditions_that_do_not_hold_fail_the_run() {
+    let untrue = || Condition::Published { events: 1 };
+    for (step, expected) in [(Step::before(untrue()), When::Before), (Step::after(untrue()), When::After)] {
+        let failed = trades().run(&Schedule::ordered([Step::start(PRODUCER), Step::attach(PRODUCER), step]));
+        assert!(
+            matches!(&failed, Err(Error::Condition { at: 2, when, .. }) if *when == expected),
+            "{failed:?}"
+        );
     }
 }

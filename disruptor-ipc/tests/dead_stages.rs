@@ -6,6 +6,7 @@ mod common;
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
+use std::time::Duration;
 
 use common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Status};
@@ -246,4 +247,25 @@ fn stage_that_writes_cannot_be_skipped() {
     let refused = Changed { change: Elsewhere, book: Elsewhere }.pipeline().create(options).map(drop);
     let said = refused.expect_err("it writes").to_string();
     assert!(said.contains("stage `change` can't be skipped"), "{said}");
+}
+
+#[test]
+fn readiness_needs_only_the_required_stages() {
+    within("readiness", || {
+        let mut test = Test::new(OnDeath::Skip);
+        let ring = Ring::open(&test.options).expect("it is there");
+        let missing = |ready| match ready {
+            Err(Error::NotReady { missing, .. }) => Vec::from_iter(missing.into_iter().map(|one| one.stage)),
+            other => panic!("{other:?}"),
+        };
+        let mut check = test.start_check();
+        ring.wait_ready_for(&["check"], LIMIT).expect("it has a process");
+        assert_eq!(missing(ring.wait_ready(Duration::ZERO)), ["book"]);
+        assert!(matches!(ring.wait_ready_for(&["bock"], LIMIT), Err(Error::NoStage { .. })));
+        let _book = test.start_book();
+        check.kill();
+        test.pass(0..1);
+        ring.wait_ready(LIMIT).expect("the pipeline goes on without a skipped stage");
+        assert_eq!(missing(ring.wait_ready_for(&["check", "book"], Duration::ZERO)), ["check"]);
+    });
 }

@@ -1,16 +1,16 @@
-//! Observers join and leave while events flow. They run on threads here: the tap and its readers share
+//! Observers join and leave while events flow. Most run on threads here: the tap and its readers share
 //! nothing but the file, as processes do.
 #![cfg(target_os = "linux")]
+
+mod common;
 
 use std::thread;
 use std::time::Duration;
 
-use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, Watch};
+use common::LIMIT;
+use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, TapFile, Watch};
 use disruptor_pipeline::{Filter, Handler as _, disruptor};
 use progress::within;
-
-/// Long enough for any machine: tests end because something has happened.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// The padding between the fields has no value of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Shareable)]
@@ -25,7 +25,7 @@ fn event(number: u64) -> Event {
 }
 
 fn place() -> (tempfile::TempDir, Options) {
-    let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
+    let folder = common::folder();
     let options = Options::new("events").folder(folder.path());
     (folder, options)
 }
@@ -217,4 +217,86 @@ fn tap_of_version_1_is_refused_by_observers_and_replaced_by_a_new_tap() {
     assert!(said.contains("an older version"), "{said}");
     let _tap = Tap::<u64>::create(&options, 8).expect("its process has gone");
     Observer::<u64>::open(&options).expect("it is new");
+}
+
+/// The tap is in the middle of a long batch when the observer asks for the oldest events.
+#[test]
+fn observer_that_joins_in_a_batch_misses_nothing_after_its_first_event() {
+    let (_folder, options) = place();
+    let mut tap = Tap::<u64>::create(&options, 8).expect("it is free");
+    let mut copy = |sequences: std::ops::Range<i64>, batch: Option<usize>| {
+        batch.into_iter().for_each(|size| tap.on_batch_start(size, 0));
+        sequences.for_each(|sequence| tap.on_event(&0, sequence, false).expect("it never fails"));
+    };
+    copy(0..9, Some(14));
+    let mut observer =
+        Observer::<u64>::open(Watch::new(&options).starting_at(0).holds_back(LIMIT)).expect("a seat");
+    let mut next =
+        || observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed));
+    let (first, missed) = next().expect("an event");
+    assert_eq!(missed, first as u64);
+    copy(9..14, None);
+    assert_eq!(
+        Vec::from_iter(std::iter::from_fn(next)),
+        Vec::from_iter((first + 1..14).map(|next| (next, 0)))
+    );
+}
+
+#[test]
+fn idle_observer_sleeps_until_the_tap_wakes_it() {
+    let sleeps = || {
+        let status = std::fs::read_to_string("/proc/thread-self/status").expect("Linux has it");
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.expect("Linux counts them").trim().parse::<u32>().expect("a number")
+    };
+    within("an idle observer", move || {
+        let (_folder, options) = place();
+        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let mut observer = Observer::<Event>::open(&options).expect("it is there");
+        let before = sleeps();
+        assert_eq!(observer.next(Duration::from_millis(300)).expect("it is open"), None);
+        assert!(sleeps() - before < 20, "it only wakes up to look whether the tap's process lives");
+        let publishes = thread::spawn(|| publish_through(tap, 1));
+        assert_eq!(observer.next(LIMIT).expect("it is open").expect("in time").event, event(0));
+        publishes.join().expect("no panic");
+    });
+}
+
+#[test]
+fn tap_that_is_too_large_is_refused() {
+    let (_folder, options) = place();
+    for slots in [1 << 60, usize::MAX] {
+        let said = Tap::<u64>::create(&options, slots).expect_err("no memory is that large").to_string();
+        assert!(said.contains("slots are too many"), "{said}");
+    }
+}
+
+/// Holds back the tap in a process of its own, and reads nothing.
+#[test]
+fn part() {
+    if common::played().is_some() {
+        let watch = Watch::new(common::options("events")).holds_back(progress::LONG);
+        let _observer = Observer::<Event>::open(watch).expect("there is a seat");
+        println!("ready");
+        thread::sleep(progress::LONG);
+    }
+}
+
+#[test]
+fn observer_whose_process_dies_is_left_behind_before_its_limit() {
+    within("a dead observer", || {
+        let (folder, options) = place();
+        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let mut observer = common::Other::start("observer", folder.path());
+        assert_eq!(observer.line(), "ready");
+        let file = TapFile::open(&options).expect("it is there");
+        let publishes = thread::spawn(|| publish_through(tap, 100));
+        while file.copied() < 16 {
+            thread::yield_now();
+        }
+        assert_eq!((file.copied(), file.holders()[0].process.pid), (16, observer.child.id()));
+        observer.kill();
+        publishes.join().expect("no panic");
+        assert_eq!((file.copied(), file.holders().len()), (100, 0));
+    });
 }

@@ -381,7 +381,7 @@ fn pipeline_goes_on_without_a_skipped_stage_until_that_is_back() {
         let mut book = Other::start("book", folder.path());
         Ring::open(Options::new("trades").folder(folder.path()))
             .expect("it is there")
-            .wait_ready(LIMIT)
+            .wait_ready_for(&["book"], LIMIT)
             .expect("back");
         producer.publish(|trade| trade.number = 1000).expect("it is open");
         drop(producer);

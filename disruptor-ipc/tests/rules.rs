@@ -32,7 +32,8 @@ enum Defect {
 
 struct Broken<T>(T, Defect);
 
-impl<T: Processes> Processes for Broken<T> {
+impl<T: Processes<Event = u64>> Processes for Broken<T> {
+    type Event = u64;
     type Producer = T::Producer;
     type Handlers = T::Handlers;
     type Pollers = T::Pollers;

@@ -26,6 +26,8 @@ pub(crate) enum Why {
     Elsewhere(&'static str),
     /// An earlier process has released the poller with this name.
     Released(&'static str),
+    /// The poller with this name has ended in an earlier process.
+    EndedEarlier(&'static str),
     /// There are no sequences left.
     NoSequence,
     /// The `Running` was dropped.
@@ -47,6 +49,7 @@ impl Closed {
             Why::PollerDropped(_)
             | Why::Elsewhere(_)
             | Why::Released(_)
+            | Why::EndedEarlier(_)
             | Why::NoSequence
             | Why::HandleDropped
             | Why::Halted => 1,
@@ -106,6 +109,11 @@ impl fmt::Display for Closed {
                 f,
                 "the poller `{poller}` was released when an earlier process dropped it, and the ring keeps no \
                  events for it: use a `Tap` for readers that come and go"
+            ),
+            Why::EndedEarlier(poller) => write!(
+                f,
+                "the pipeline is closed: its poller `{poller}` has ended in an earlier process; attach again \
+                 when there is a new ring"
             ),
             Why::NoSequence => f.write_str(
                 "the pipeline is closed: it has used all of its 2^60 sequences; start a new pipeline",

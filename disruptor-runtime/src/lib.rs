@@ -13,7 +13,7 @@
 //! | `poller` | stages that a thread of the user drives |
 //! | `pipeline`, `placement`, `stack`, `type_tokens` | from a declaration to threads on cores |
 //! | `running`, `monitor`, `control`, `stage_list` | watching and ending a running pipeline |
-//! | `processes`, `segment`, `member` | what `disruptor-ipc` needs to run stages in several processes |
+//! | `processes`, `segment`, `member`, `notes`, `tap` | what `disruptor-ipc` needs to run stages in several processes |
 //! | `error`, `failure`, `fatal`, `panics`, `self_publish` | errors, and what a pipeline does about them |
 //! | `counters`, `snapshot`, `metrics`, `reports`, `run_plan`, `text_table` | what users can observe |
 //! | [`dynamic`] | pipelines that are built at run time |
@@ -44,6 +44,7 @@ mod metrics;
 #[cfg(all(disruptor_loom, test))]
 mod model;
 mod monitor;
+mod notes;
 mod panics;
 mod pipeline;
 mod placement;
@@ -65,6 +66,7 @@ mod stack;
 mod stage;
 mod stage_list;
 mod sync;
+mod tap;
 mod text_table;
 mod type_tokens;
 pub mod wait;

@@ -11,6 +11,7 @@ use crate::failure::Failure;
 #[cfg(feature = "async")]
 use crate::memory::Ended;
 use crate::memory::{AnyMemory, StageWords};
+use crate::notes;
 use crate::progress::{self, END};
 use crate::run_plan::RunPlan;
 use crate::snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
@@ -152,7 +153,7 @@ impl Monitor {
     /// ring was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        self.memory.control().dropped()
+        notes::dropped(&*self.memory)
     }
 
     /// The first failure of a stage, if there is one.

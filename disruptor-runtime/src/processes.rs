@@ -5,13 +5,27 @@ use crate::Sequence;
 pub use crate::member::{Member, Present};
 use crate::memory::StageWords;
 use crate::monitor::Position;
+pub use crate::notes::Notes;
 pub use crate::pipeline::{PlaceError, Placed};
 use crate::progress::{self, END, HALT};
 pub use crate::publication::Publication;
 pub use crate::segment::{FailureText, Layout, News, Segment};
 use crate::snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
+pub use crate::stage::places::Wanted;
 pub use crate::sync::Futex;
 use crate::sync::{AtomicI64, Ordering};
+pub use crate::tap::{Copies, Held, TapReader, TapWords, TapWriter};
+
+/// Returns true if memory with this layout has room for the words of this number of stages, as this version of
+/// the crate lays them out. Check that before you read a file that any program may have written.
+#[must_use]
+pub fn has_stages(layout: &Layout, words: usize) -> bool {
+    let end = words.checked_mul(size_of::<StageWords>()).and_then(|bytes| bytes.checked_add(layout.stages));
+    layout.stage_bytes == size_of::<StageWords>()
+        && layout.stages > 0
+        && layout.stages.is_multiple_of(align_of::<StageWords>())
+        && end.is_some_and(|end| end <= layout.bytes)
+}
 
 /// Returns how far the stage with this word is, and whether it has ended.
 ///
@@ -63,6 +77,8 @@ pub struct Outline {
     pub failure: Option<FailureText>,
     /// True if the pipeline takes no more events.
     pub closing: bool,
+    /// The number of events that were offered and dropped.
+    pub dropped: u64,
 }
 
 /// Reads the state of a pipeline from its shared memory.
@@ -72,7 +88,7 @@ pub struct Outline {
 /// of this crate.
 #[must_use]
 pub unsafe fn snapshot(shared: *const u8, layout: &Layout, outline: Outline) -> Snapshot {
-    let Outline { pipeline, slots, stages, failure, closing } = outline;
+    let Outline { pipeline, slots, stages, failure, closing, dropped } = outline;
     let mut first = 0;
     let mut halting = false;
     let mut rows = Vec::new();
@@ -113,7 +129,7 @@ pub unsafe fn snapshot(shared: *const u8, layout: &Layout, outline: Outline) -> 
         ring: slots,
         published,
         free_slots: slots.saturating_sub(slowest),
-        dropped: 0,
+        dropped,
         failure: failure.map(|FailureText { stage, sequence, thread, panic, cause }| FailureSnapshot {
             stage,
             sequence,

@@ -69,10 +69,11 @@ impl<H> Running<H> {
         }
     }
 
-    /// Makes this a handle that doesn't end the pipeline when it is dropped.
+    /// Makes this a handle that doesn't end the pipeline when it is dropped. The producer is in another
+    /// process, so a join can't have been called too early.
     pub(crate) fn attached(mut self) -> Self {
         self.attached = true;
-        self
+        self.may_be_idle()
     }
 
     /// Makes a join wait in silence while the producers publish nothing, as those of a server do.

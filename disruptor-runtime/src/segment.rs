@@ -5,7 +5,7 @@ use std::io;
 
 use crate::Sequence;
 use crate::failure::{BoxError, Failure};
-use crate::sync::AtomicU64;
+use crate::sync::{AtomicU64, Tally};
 
 /// Where the parts of a pipeline's shared memory lie, in bytes from its start. The first word says how far
 /// the producers have come.
@@ -52,6 +52,10 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
 
     /// Returns the marks of all stages, [`Layout::mark_words`] for each.
     fn marks(&self) -> *const AtomicU64;
+
+    /// Returns the words for [`Notes`](crate::processes::Notes), which are zero in a new segment. An old
+    /// segment may have none.
+    fn notes(&self) -> &[Tally];
 
     /// Tells the other processes.
     fn tell(&self, news: News<'_>);

@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use disruptor_runtime::Sequence;
 use memmap2::MmapRaw;
 
-use super::words::{FREE, Words};
+use super::memory::Head;
 use crate::error::{Error, Owner};
 use crate::front::Kind;
 use crate::options::{FOLDER, Options};
@@ -40,7 +39,7 @@ impl TapFile {
             return Err(Error::NoRing { ring: name });
         };
         let memory = segment.map_to_read().map_err(|source| segment.refused("map its file", source))?;
-        if memory.len() < segment.front.header().front_bytes + size_of::<Words>() {
+        if memory.len() < segment.front.header().front_bytes + size_of::<Head>() {
             return Err(segment.damaged());
         }
         Ok(Self { segment, memory })
@@ -71,14 +70,14 @@ impl TapFile {
     /// How many events the tap has copied.
     #[must_use]
     pub fn copied(&self) -> Sequence {
-        self.words().cursor.load(Ordering::Acquire)
+        self.head().words.cursor()
     }
 
     /// Returns the observers that hold back the pipeline. The others are unknown to the tap.
     #[must_use]
     pub fn holders(&self) -> Vec<Holder> {
-        let seats = self.words().seats.iter().map(|seat| seat.next.load(Ordering::Relaxed)).enumerate();
-        let held = seats.filter(|(_, next)| *next != FREE);
+        let held =
+            self.head().seats.iter().enumerate().filter_map(|(index, seat)| Some((index, seat.next()?)));
         held.map(|(index, next)| {
             let stage = Some(format!("observer[{index}]"));
             Holder { process: Owner { stage, ..self.segment.owner(index + 1) }, next }
@@ -99,8 +98,8 @@ impl TapFile {
         Ok(())
     }
 
-    fn words(&self) -> &Words {
-        // SAFETY: the memory has room for the words, which are atomics and follow the front.
+    fn head(&self) -> &Head {
+        // SAFETY: the memory has room for the head, which consists of atomics and follows the front.
         unsafe { &*self.memory.as_ptr().add(self.segment.front.header().front_bytes).cast() }
     }
 }

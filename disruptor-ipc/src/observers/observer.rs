@@ -1,14 +1,14 @@
 //! The readers of a tap.
 
 use std::fmt;
-use std::mem::MaybeUninit;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
+use disruptor_runtime::processes::TapReader;
 
-use super::words::{Copies, FREE, SEATS, stamp};
+use super::memory::{Memory, SEATS};
 use crate::error::Error;
 use crate::front::{Kind, SeatState};
 use crate::options::Options;
@@ -68,15 +68,14 @@ impl From<Options> for Watch {
 /// Reads the events of a pipeline through its [`Tap`](crate::Tap). It gets copies.
 pub struct Observer<E> {
     segment: Segment,
-    copies: Copies<E>,
-    /// The position of the next copy.
-    next: i64,
+    memory: Memory<E>,
+    reader: TapReader,
+    /// The event that was read last.
+    event: Box<[u64]>,
     /// Until the first event is read: the sequence with which the observer begins, if it has chosen one.
     from: Option<Sequence>,
     /// True once it has passed a copy from before that sequence.
     has_passed: bool,
-    /// The index of the observer's seat, if it holds back the pipeline.
-    seat: Option<usize>,
     /// When this last found the tap's process alive.
     looked: Instant,
 }
@@ -102,64 +101,18 @@ impl<E: Shareable> Observer<E> {
         let Watch { options, from, holds } = watch.into();
         let (segment, from) = (find(&options)?, from.map(|from| from.max(0)));
         segment.compare(&Shape::of::<E>().lines().join("\n"))?;
-        let slots = segment.front.header().slots;
-        let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
-        if !slots.is_power_of_two() || memory.len() != Copies::<E>::bytes(slots) {
-            return Err(segment.damaged());
-        }
-        // SAFETY: the size is right, and the tap writes events with the same layout.
-        let copies = unsafe { Copies::<E>::new(memory, slots) };
-        let mut this =
-            Self { segment, copies, next: 0, from, has_passed: false, seat: None, looked: Instant::now() };
-        if let Some(limit) = holds {
-            this.sit(limit)?;
-        }
-        // Pairs with the fence in `Tap::on_batch_start`: if the tap hasn't seen the seat, this sees how far
-        // it is.
-        fence(Ordering::SeqCst);
-        let now = this.copies.words().cursor.load(Ordering::Acquire);
-        // Relaxed: the load of the cursor comes before it, and a later offset only makes the search longer.
-        let offset = this.copies.words().offset.load(Ordering::Relaxed);
-        // The copy before the first wanted one shows that nothing in between was missed.
-        this.next = from.map_or(now, |from| ((from - offset).min(now) - 1).max(0));
-        this.segment.keep_seats();
-        this.hold();
-        Ok(this)
-    }
-
-    /// Takes a seat, at which the tap waits for this observer.
-    fn sit(&mut self, limit: Duration) -> Result<(), Error> {
-        let words = self.copies.words();
-        for (index, held) in words.seats.iter().enumerate() {
-            if self.segment.try_take(index + 1, SeatState::Taken)? {
-                held.limit.store(limit.as_millis().try_into().unwrap_or(u32::MAX), Ordering::Relaxed);
-                // Holds everything until it is known where this observer begins.
-                held.next.store(words.cursor.load(Ordering::Relaxed), Ordering::Release);
-                words.joins.fetch_add(1, Ordering::Release);
-                self.seat = Some(index);
-                return Ok(());
-            }
-        }
-        Err(Error::TooManyObservers { ring: self.segment.name.clone(), most: SEATS })
-    }
-
-    /// Tells the tap what this observer has read, unless it was left behind.
-    fn hold(&mut self) {
-        let Some(seat) = self.seat else { return };
-        let held = &self.copies.words().seats[seat].next;
-        let before = held.load(Ordering::Relaxed);
-        // Release: pairs with the tap, which then overwrites what was read.
-        if before == FREE
-            || held.compare_exchange(before, self.next, Ordering::Release, Ordering::Relaxed).is_err()
-        {
-            self.seat = None;
-        }
+        let memory = Memory::of(&segment)?;
+        let seat = holds.map(|limit| take_seat(&segment).map(|seat| (seat, limit))).transpose()?;
+        let reader = TapReader::join(memory.copies(), from, seat);
+        segment.keep_seats();
+        let event = vec![0; Memory::<E>::WORDS].into();
+        Ok(Self { segment, memory, reader, event, from, has_passed: false, looked: Instant::now() })
     }
 
     /// True while the pipeline waits for this observer. It stays false once the observer was left behind.
     #[must_use]
     pub fn holds_back(&self) -> bool {
-        self.seat.is_some_and(|seat| self.copies.words().seats[seat].next.load(Ordering::Relaxed) != FREE)
+        self.reader.holds_back(self.memory.copies())
     }
 
     /// Returns the next event, or `None` if there is none within the limit.
@@ -168,30 +121,46 @@ impl<E: Shareable> Observer<E> {
     /// [`Error::Ended`] after the last event of the stream, [`Error::TapDied`] after the last event of a tap
     /// whose process has died.
     pub fn next(&mut self, limit: Duration) -> Result<Option<Observed<E>>, Error> {
-        let begun = Instant::now();
-        let (mut now, mut polls) = (begun, 0_u32);
+        match self.take() {
+            None => self.wait(limit),
+            seen => Ok(seen),
+        }
+    }
+
+    /// Does the same as [`next`](Self::next) when there is no event yet.
+    fn wait(&mut self, limit: Duration) -> Result<Option<Observed<E>>, Error> {
+        let (begun, mut polls) = (Instant::now(), 0_u32);
         loop {
+            let now = Instant::now();
             // Read before the cursor, so that the last events are seen.
             let end = self.end(now);
-            let cursor = self.copies.words().cursor.load(Ordering::Acquire);
-            while self.next < cursor {
-                let seen = self.take(cursor);
-                if let Some(seen) = self.wanted(seen) {
-                    return Ok(Some(seen));
-                }
+            if let Some(seen) = self.take() {
+                return Ok(Some(seen));
             }
-            if let Some(end) = end {
-                return Err(end);
-            }
-            now = Instant::now();
-            if now.duration_since(begun) >= limit {
-                return Ok(None);
+            let left = limit.saturating_sub(now.duration_since(begun));
+            if end.is_some() || left.is_zero() {
+                return end.map_or(Ok(None), Err);
             }
             polls = polls.saturating_add(1);
             match polls {
                 ..100 => std::hint::spin_loop(),
                 100..200 => thread::yield_now(),
-                _ => thread::sleep(Duration::from_micros(50)),
+                // A tap that dies wakes nobody.
+                _ => self.reader.sleep(self.memory.copies(), left.min(PERIOD), &|| self.has_ended()),
+            }
+        }
+    }
+
+    /// Returns the next event that the observer wants, if it is there.
+    fn take(&mut self) -> Option<Observed<E>> {
+        loop {
+            let words = &mut self.event[..Memory::<E>::WORDS];
+            let (sequence, missed) = self.reader.take(self.memory.copies(), words)?;
+            // SAFETY: these are the bytes of one event, whose layout `open` has compared. It has no pointer and no
+            // destructor, so a copy is an event, too.
+            let event = unsafe { words.as_ptr().cast::<E>().read_unaligned() };
+            if let Some(seen) = self.wanted(Observed { sequence, missed, event }) {
+                return Some(seen);
             }
         }
     }
@@ -219,10 +188,9 @@ impl<E: Shareable> Observer<E> {
                 self.looked = now;
             }
         }
-        // Read after the look, as a process may end the stream and exit.
-        let has_ended = self.segment.front.header().state.load(Ordering::Acquire) != 0;
         let tap = || self.segment.name.clone();
-        if has_ended || has_left {
+        // Read after the look, as a process may end the stream and exit.
+        if self.has_ended() || has_left {
             Some(Error::Ended { ring: tap() })
         } else if has_died {
             let pid = self.segment.seat(PRODUCER).pid.load(Ordering::Relaxed);
@@ -232,54 +200,28 @@ impl<E: Shareable> Observer<E> {
         }
     }
 
-    /// Reads the first event below `cursor` that is still there.
-    fn take(&mut self, mut cursor: i64) -> Observed<E> {
-        let expected = self.next;
-        loop {
-            self.next = self.next.max(cursor - self.copies.slots() as i64);
-            if let Some((sequence, event)) = self.read(self.next) {
-                let missed = (self.next - expected) as u64;
-                self.next += 1;
-                self.hold();
-                return Observed { sequence, missed, event };
-            }
-            // It was overwritten meanwhile. Those shortly after it are about to be.
-            cursor = self.copies.words().cursor.load(Ordering::Acquire);
-            self.next = (self.next + 1).max(cursor - self.copies.slots() as i64 / 2).min(cursor - 1);
-        }
+    /// True once the tap has copied the last event of its stream.
+    fn has_ended(&self) -> bool {
+        // Acquire: pairs with `Segment::tell`, so the last cursor is there.
+        self.segment.front.header().state.load(Ordering::Acquire) != 0
     }
+}
 
-    /// Copies an event and its sequence, unless they are overwritten meanwhile.
-    fn read(&self, position: i64) -> Option<(Sequence, E)> {
-        let (stamped, words) = self.copies.slot(position);
-        // Acquire: pairs with the second store of the stamp.
-        if stamped.load(Ordering::Acquire) != stamp(position) {
-            return None;
+/// Takes one of the seats at which a tap waits for observers, and returns its index.
+fn take_seat(segment: &Segment) -> Result<usize, Error> {
+    for index in 0..SEATS {
+        if segment.try_take(index + 1, SeatState::Taken)? {
+            return Ok(index);
         }
-        let mut event = MaybeUninit::<E>::uninit();
-        let place = event.as_mut_ptr().cast::<u8>();
-        let mut words = words.iter().map(|word| word.load(Ordering::Relaxed));
-        let sequence = words.next()? as Sequence;
-        for (index, word) in words.enumerate() {
-            let (at, word) = (index * size_of::<u64>(), word.to_ne_bytes());
-            let length = word.len().min(size_of::<E>() - at);
-            // SAFETY: at least this many bytes of the event are left.
-            unsafe { std::ptr::copy_nonoverlapping(word.as_ptr(), place.add(at), length) };
-        }
-        // Pairs with the fence in `Tap::on_event`: if a word was of a later event, the stamp has changed.
-        fence(Ordering::Acquire);
-        // SAFETY: the stamp is the same, so these are the bytes of one event. It has no pointer and no
-        // destructor, so a copy is an event, too.
-        (stamped.load(Ordering::Relaxed) == stamp(position))
-            .then(|| (sequence, unsafe { event.assume_init() }))
     }
+    Err(Error::TooManyObservers { ring: segment.name.clone(), most: SEATS })
 }
 
 /// Opens a tap. Waits for one whose process lives, as long as the options say.
 fn find(options: &Options) -> Result<Segment, Error> {
     let begun = Instant::now();
     loop {
-        let found = Segment::open(&options.folder, &options.name, Kind::Tap)?;
+        let found = Segment::open_to_use(options, Kind::Tap)?;
         let lives = found.as_ref().is_some_and(|tap| tap.owner(PRODUCER).status.is_alive());
         if lives || options.wait.is_none_or(|limit| begun.elapsed() >= limit) {
             return found.ok_or_else(|| Error::NoRing { ring: options.name.clone() });
@@ -290,10 +232,7 @@ fn find(options: &Options) -> Result<Segment, Error> {
 
 impl<E> Drop for Observer<E> {
     fn drop(&mut self) {
-        if let Some(seat) = self.seat {
-            // Relaxed: what this has read may be overwritten in any order.
-            self.copies.words().seats[seat].next.store(FREE, Ordering::Relaxed);
-        }
+        self.reader.leave(self.memory.copies());
     }
 }
 
@@ -301,7 +240,7 @@ impl<E> fmt::Debug for Observer<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Observer")
             .field("segment", &self.segment)
-            .field("next", &self.next)
+            .field("reader", &self.reader)
             .finish_non_exhaustive()
     }
 }

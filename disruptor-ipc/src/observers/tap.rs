@@ -1,15 +1,15 @@
 //! The stage that copies events for observers.
 
 use std::fmt;
-use std::sync::atomic::{Ordering, fence};
+use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_runtime::processes::{News, Segment as _};
+use disruptor_runtime::processes::{Held, News, Segment as _, TapWriter};
 use disruptor_runtime::{Handler, HandlerResult, Sequence};
 
 use super::copy::copy;
-use super::words::{Copies, FREE, SEATS, stamp};
+use super::memory::{Memory, SEATS};
 use crate::error::Error;
 use crate::front::{Kind, Parts};
 use crate::options::Options;
@@ -43,15 +43,10 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// too. Each event costs a copy.
 pub struct Tap<E> {
     segment: Segment,
-    copies: Copies<E>,
-    /// The position of the next copy.
-    next: i64,
-    /// The sequence and the event that are being copied.
-    words: Box<[u64]>,
-    /// The value of `joins` that `free` takes into account.
-    joins: u32,
-    /// Everything below this may be written without a look at the observers.
-    free: i64,
+    memory: Memory<E>,
+    writer: TapWriter,
+    /// The event that is being copied.
+    event: Box<[u64]>,
 }
 
 impl<E: Shareable> Tap<E> {
@@ -61,57 +56,33 @@ impl<E: Shareable> Tap<E> {
     /// [`Error::Owned`] if a living process has a tap with this name, and others.
     pub fn create(options: impl Into<Options>, slots: usize) -> Result<Self, Error> {
         let options = options.into();
-        // With two slots, the last copy is whole while the next one is written.
-        let slots = slots.max(2).next_power_of_two();
+        let too_large = || {
+            let source = io::Error::other(format!("{slots} slots are too many: choose fewer"));
+            Error::System { ring: options.name.clone(), action: "get memory for it", source }
+        };
+        let slots = slots.max(2).checked_next_power_of_two().ok_or_else(too_large)?;
         let text = Shape::of::<E>().lines().join("\n");
-        let parts = Parts::tap(&text, SEATS + 1, slots, Copies::<E>::bytes(slots));
-        let old = Segment::open(&options.folder, &options.name, Kind::Tap)?;
+        let parts = Parts::tap(&text, SEATS + 1, slots, Memory::<E>::bytes(slots).ok_or_else(too_large)?);
+        let old = Segment::open_to_use(&options, Kind::Tap)?;
         if let Some(old) = &old {
             old.take(PRODUCER)?;
         }
         let segment = Segment::create(&options, &parts)?;
-        let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
-        // SAFETY: the segment was made with this size.
-        let copies = unsafe { Copies::<E>::new(memory, slots) };
-        // Relaxed: nobody else knows the segment.
-        copies.words().seats.iter().for_each(|seat| seat.next.store(FREE, Ordering::Relaxed));
+        let memory = Memory::of(&segment)?;
+        memory.copies().seats.iter().for_each(Held::free);
         segment.take(PRODUCER)?;
         segment.link(old.as_ref())?;
         segment.keep_seats();
-        let words = vec![0; Copies::<E>::WORDS].into();
-        Ok(Self { segment, copies, next: 0, words, joins: 0, free: 0 })
+        Ok(Self { segment, memory, writer: TapWriter::default(), event: vec![0; Memory::<E>::WORDS].into() })
     }
 
-    /// Waits until no observer needs the event that is in this position's slot, or until it has held back the
-    /// pipeline for too long.
+    /// Waits until no observer needs the slot of the next copy. Leaves behind those that have died, or that hold
+    /// back the pipeline for too long.
     #[cold]
-    fn make_room(&mut self, position: i64) {
-        let (begun, slots) = (Instant::now(), self.copies.slots() as i64);
-        let mut pause = Duration::ZERO;
-        loop {
-            let mut slowest = FREE;
-            for (index, seat) in self.copies.words().seats.iter().enumerate() {
-                // Acquire: pairs with the observer's store: it has read everything below this.
-                let next = seat.next.load(Ordering::Acquire);
-                if next == FREE || next + slots > position {
-                    slowest = slowest.min(next);
-                    continue;
-                }
-                let limit = Duration::from_millis(seat.limit.load(Ordering::Relaxed).into());
-                if self.segment.is_dead(index + 1) || begun.elapsed() >= limit {
-                    // It finds a later stamp, and so learns what it has missed. If it has just moved, it
-                    // stays.
-                    if seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-                        continue;
-                    }
-                }
-                slowest = next;
-            }
-            if slowest == FREE || slowest + slots > position {
-                // After one lap this looks again, as observers come and go.
-                self.free = slowest.min(position).saturating_add(slots).max(position + 1);
-                return;
-            }
+    fn make_room(&mut self) {
+        let (begun, mut pause) = (Instant::now(), Duration::ZERO);
+        let mut is_lost = |seat: usize, limit| begun.elapsed() >= limit || self.segment.is_dead(seat + 1);
+        while !self.writer.make_room(self.memory.copies(), &mut is_lost) {
             thread::sleep(pause);
             pause = (pause * 2).clamp(Duration::from_micros(10), PAUSE);
         }
@@ -119,46 +90,27 @@ impl<E: Shareable> Tap<E> {
 }
 
 impl<E: Shareable> Handler<E> for Tap<E> {
-    fn on_batch_start(&mut self, _: usize, _: usize) {
-        // Pairs with the fence of an observer that takes a seat: either this sees the seat, or the observer
-        // sees the cursor and begins there.
-        fence(Ordering::SeqCst);
-        let joins = self.copies.words().joins.load(Ordering::Relaxed);
-        if joins != self.joins {
-            (self.joins, self.free) = (joins, 0);
-        }
+    fn on_batch_start(&mut self, size: usize, _: usize) {
+        self.writer.begin_batch(size);
     }
 
-    fn on_event(&mut self, event: &E, sequence: Sequence, _: bool) -> HandlerResult {
-        let position = self.next;
-        self.next += 1;
-        if position >= self.free {
-            self.make_room(position);
+    fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
+        if !self.writer.has_room(self.memory.copies()) {
+            self.make_room();
         }
-        self.words[0] = sequence as u64;
+        let (copies, words) = (self.memory.copies(), &mut self.event[..Memory::<E>::WORDS]);
         // SAFETY: both have room for an event.
-        unsafe {
-            copy(std::ptr::from_ref(event).cast(), self.words[1..].as_mut_ptr().cast(), size_of::<E>())
-        };
-        let (stamped, words) = self.copies.slot(position);
-        stamped.store(stamp(position) - 1, Ordering::Relaxed);
-        // Pairs with the fence in `Observer::read`: whoever has read one of the words below sees the stamp
-        // above.
-        fence(Ordering::Release);
-        for (to, from) in words.iter().zip(&self.words) {
-            to.store(*from, Ordering::Relaxed);
+        unsafe { copy(std::ptr::from_ref(event).cast(), words.as_mut_ptr().cast(), size_of::<E>()) };
+        self.writer.write(copies, sequence, words);
+        if end_of_batch {
+            copies.words.wake();
         }
-        // Release: pairs with the first load of the stamp in `Observer::read`.
-        stamped.store(stamp(position), Ordering::Release);
-        // Relaxed: the store of the cursor publishes it.
-        self.copies.words().offset.store(sequence - position, Ordering::Relaxed);
-        // Release: pairs with the observers' loads of the cursor.
-        self.copies.words().cursor.store(position + 1, Ordering::Release);
         Ok(())
     }
 
     fn on_stop(&mut self) {
         self.segment.tell(News::Closing);
+        self.memory.copies().words.wake();
         self.segment.unlink();
     }
 }

@@ -4,19 +4,20 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use disruptor_runtime::__private::{Producers, StageSet, Topology, Wait};
-use disruptor_runtime::processes::{Layout, News, PlaceError, Placed, Publication, Segment as _};
+use disruptor_runtime::__private::{StageSet, Topology, Wait};
+use disruptor_runtime::processes::{News, PlaceError, Placed, Publication, Segment as _, Wanted};
 use disruptor_runtime::{Pipeline, Running, StateSnapshot};
 
 use super::{MemoryOf, WithPollers};
 use crate::claims::Claims;
+use crate::declaration::declaration;
 use crate::error::{Error, Status};
-use crate::event::{Shape, Shareable};
+use crate::event::Shareable;
 use crate::front::{Kind, Parts, SeatState};
 use crate::options::{OnDeath, Options};
 use crate::ring::Ring;
 use crate::segment::{HAND_OVER, LOOK, PRODUCER, Segment};
-use crate::watch;
+use crate::{point, watch};
 
 type Created<S, I, E, P, W, const N: usize, const COUNT: usize> =
     Result<WithPollers<Pipeline<S, I, E, P, W, N, COUNT>>, Error>;
@@ -37,7 +38,7 @@ where
     check_names(topology, options)?;
     check_skipped(topology, options)?;
     let text = declaration::<E>(topology, &layout);
-    let found = Segment::open(&options.folder, &options.name, Kind::Ring)?.map(Ring::of).transpose()?;
+    let found = Segment::open_to_use(options, Kind::Ring)?.map(Ring::of).transpose()?;
     let goes_on = found.as_ref().map_or(Ok(false), |ring| resumes::<P>(ring, &text, options))?;
     let (segment, old) = match found {
         Some(ring) if goes_on => (ring.into_segment(), None),
@@ -50,7 +51,8 @@ where
         }
     };
     let segment = Arc::new(segment);
-    let placed = place(pipeline, &segment, (topology, options, with_pollers))?;
+    let wanted = Wanted { stages: options.stages.clone(), pollers: with_pollers, producer: true };
+    let placed = place(pipeline, &segment, wanted)?;
     let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     if segment.is_new {
         segment.link(old.as_ref())?;
@@ -98,7 +100,12 @@ where
     let ring = find(options)?;
     ring.segment().compare(&declaration::<E>(topology, &layout))?;
     let segment = Arc::new(ring.into_segment());
-    let placed = place(pipeline, &segment, (topology, options, with_pollers))?;
+    let wanted = Wanted { stages: options.stages.clone(), pollers: with_pollers, producer: false };
+    let placed = place(pipeline, &segment, wanted)?;
+    if !segment.has_name() {
+        // It was removed before this process had its seats.
+        return Err(Error::Ended { ring: options.name.clone() });
+    }
     let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     let elsewhere = placed.elsewhere();
     segment.keep_seats();
@@ -113,7 +120,7 @@ where
 fn find(options: &Options) -> Result<Ring, Error> {
     let begun = Instant::now();
     loop {
-        let found = match Segment::open(&options.folder, &options.name, Kind::Ring) {
+        let found = match Segment::open_to_use(options, Kind::Ring) {
             // Another process is about to replace it.
             Err(Error::Ended { .. }) if options.wait.is_some() => None,
             found => found?,
@@ -135,8 +142,8 @@ fn find(options: &Options) -> Result<Ring, Error> {
 fn wait_for_declared_end(ring: &Ring) {
     let (segment, begun) = (ring.segment(), Instant::now());
     let is_pending = |seat: usize| {
-        segment.seat(seat).on_death() == OnDeath::End
-            && segment.owner(seat).status == Status::Dead
+        segment.owner(seat).status == Status::Dead
+            && segment.on_death(seat) == OnDeath::End
             && match seat.checked_sub(1) {
                 Some(word) => !ring.position(word).1,
                 None => ring.snapshot().state == StateSnapshot::Running,
@@ -166,6 +173,10 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         return Ok(false);
     }
     segment.take(PRODUCER)?;
+    if !segment.has_name() {
+        // It was removed before this process had the seat.
+        return Ok(false);
+    }
     let differs = segment.compare(text).err();
     let is_open = ring.snapshot().state == StateSnapshot::Running;
     if is_open && differs.is_none() && !options.discard {
@@ -212,7 +223,7 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
 fn place<S, I, E, P, W, const N: usize, const COUNT: usize>(
     pipeline: Pipeline<S, I, E, P, W, N, COUNT>,
     segment: &Arc<Segment>,
-    (topology, options, with_pollers): (&Topology, &Options, bool),
+    wanted: Wanted,
 ) -> Result<Placed<S, I, E, P, W, N, COUNT>, Error>
 where
     S: StageSet<MemoryOf<E, P, N, COUNT>, W> + 'static,
@@ -221,13 +232,24 @@ where
     P: Publication + 'static,
     W: Wait,
 {
+    let (topology, has_producer, ring) = (pipeline.topology(), wanted.producer, || segment.name.clone());
     // SAFETY: the ring was made with the same declaration and the same layout of events, and these are
     // shareable.
-    let placed = unsafe { pipeline.place(Arc::clone(segment) as _, options.stages.clone(), with_pollers) };
+    let placed = unsafe { pipeline.place(Arc::clone(segment) as _, wanted) };
     let mut placed = placed.map_err(|error| refused(segment, error))?;
+    if segment.is_new {
+        placed.note_roles();
+    } else if let Some((there, here)) = placed.difference() {
+        // The events don't depend on waits and threads, so a new build can go on once the old one has gone.
+        if !(has_producer && segment.is_alone()) {
+            return Err(Error::Differs { ring: ring(), there, here });
+        }
+        placed.note_roles();
+        segment.join()?;
+    }
     // Pollers have taken their seats already.
     if let Some(word) = placed.polled().iter().find(|word| !segment.has(*word + 1)) {
-        return Err(Error::Owned { ring: options.name.clone(), owner: segment.owner(word + 1) });
+        return Err(Error::Owned { ring: ring(), owner: segment.owner(word + 1) });
     }
     for word in placed.words() {
         let seat = word + 1;
@@ -240,7 +262,7 @@ where
                 continue;
             }
             if stage.workers > 1 {
-                let (ring, stage) = (options.name.clone(), stage.name.to_owned());
+                let (ring, stage) = (ring(), stage.name.to_owned());
                 return Err(Error::HalfWritten { ring, stage, field: field.unwrap_or("event").to_owned() });
             }
             // SAFETY: this process has the stage's seat, and only the stage writes these fields. The fresh
@@ -248,25 +270,8 @@ where
             unsafe { placed.repair(word, &mut |event, fresh| E::repair(event, field, fresh)) };
         }
     }
+    point("seats.taken");
     Ok(placed)
-}
-
-/// Returns everything that processes must agree on before they share a ring, in lines.
-fn declaration<E: Shareable>(topology: &Topology, layout: &Layout) -> String {
-    let producers = match topology.producers {
-        Producers::Single => "one producer",
-        Producers::Multi => "several producers",
-    };
-    let mut lines = vec![format!("ring: {} slots, {producers}", topology.ring)];
-    for stage in topology.stages {
-        let after: Vec<_> = stage.after.iter().map(|at| topology.stages[*at].name).collect();
-        let after = if after.is_empty() { "the producer".to_owned() } else { after.join(", ") };
-        let access = if stage.access.is_empty() { "&*".to_owned() } else { stage.access.join(", ") };
-        lines.push(format!("stage {} x{}: after {after}, with ({access})", stage.name, stage.workers));
-    }
-    lines.extend_from_slice(Shape::of::<E>().lines());
-    lines.push(format!("memory: {layout:?}"));
-    lines.join("\n")
 }
 
 /// Checks the names of stages in the options.

@@ -1,4 +1,7 @@
 //! Which process has which part of a ring, and whether it lives.
+//!
+//! A process gets a seat by locking its byte alone. If it then runs the part, it changes that to a shared lock,
+//! which keeps others out just as well. So a process that only deals with a death doesn't look like the owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,10 +10,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{HAND_OVER, Segment, point};
+use super::{HAND_OVER, Segment};
 use crate::error::{Error, Owner, Status};
 use crate::front::{Seat, SeatState};
-use crate::locks;
+use crate::locks::{self, Lock};
+use crate::options::OnDeath;
+use crate::point;
 
 /// How long another process may have locked the seat of a dead one before it says so in the seat's state.
 const LOOK_AT_A_DEATH: Duration = Duration::from_millis(50);
@@ -56,12 +61,19 @@ impl Segment {
             let pid = self.seat(seat).pid.load(Ordering::Relaxed);
             self.mine().insert(seat, Some(Before { state: self.seat(seat).state(), pid }));
             if state == SeatState::Taken {
+                self.occupy(seat);
                 // Relaxed: `set` publishes it.
                 self.seat(seat).pid.store(process::id(), Ordering::Relaxed);
             }
             self.seat(seat).set(state);
         }
         Ok(locked)
+    }
+
+    /// Shows the others that this process runs the part of a seat that it has, or skips events for it.
+    pub(crate) fn occupy(&self, seat: usize) {
+        // Nobody else can have a lock there. If the system refuses, the part only looks dead.
+        let _ = locks::share(&self.file, seat);
     }
 
     /// Call this once the process uses the seats that it has taken.
@@ -97,11 +109,44 @@ impl Segment {
     /// True if the process that had this seat has died.
     pub(crate) fn is_dead(&self, seat: usize) -> bool {
         let is_taken = || matches!(self.seat(seat).state(), SeatState::Taken | SeatState::Skipped);
+        // Owners of older versions keep their first lock.
+        let is_free =
+            |lock: Option<Lock>| lock != Some(Lock::Shared) && (lock.is_none() || self.front.is_current());
         // The state is read again, as the process may have left between the first two looks.
-        is_taken()
-            && !self.has(seat)
-            && locks::is_locked(&self.file, seat).is_ok_and(|locked| !locked)
-            && is_taken()
+        is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()
+    }
+
+    /// Returns what happens now that the process of this seat has died. If that death has ended the pipeline, no
+    /// other stage of the same process waits for a restart.
+    pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
+        // Relaxed: the caller has loaded the seat's state, which acquires.
+        let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);
+        let seat = self.seat(seat);
+        let ends = |other: &Seat| other.on_death() == OnDeath::End && pid(other) == pid(seat);
+        match seat.on_death() {
+            OnDeath::Hold if self.front.seats().iter().any(ends) && self.front.failure().is_some() => {
+                OnDeath::End
+            }
+            declared => declared,
+        }
+    }
+
+    /// Takes away the ring's name, unless a process has a seat. No process can take one before this segment is
+    /// dropped.
+    pub(crate) fn unlink_if_unused(&self) -> Result<(), Error> {
+        let begun = Instant::now();
+        for seat in 0..self.front.seats().len() {
+            while !locks::lock(&self.file, seat).map_err(|source| self.refused("lock it", source))? {
+                let owner = self.owner(seat);
+                // A process keeps its lock for a moment after it has left.
+                if owner.status.is_alive() || owner.status == Status::Skipped || begun.elapsed() > HAND_OVER {
+                    return Err(Error::Owned { ring: self.name.clone(), owner });
+                }
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        self.unlink();
+        Ok(())
     }
 
     /// Returns the process that has a seat, or had it last.
@@ -161,4 +206,26 @@ fn state(pid: u32) -> Option<char> {
     let about = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // It follows the program's name, which is in brackets and may contain any character.
     about.rsplit_once(") ")?.1.chars().next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Options;
+    use crate::front::{Kind, Parts};
+
+    #[test]
+    fn dead_process_stays_dead_while_another_one_locks_its_seat() {
+        let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
+        let looks = Segment::create(&Options::new("seats").folder(folder.path()), &Parts::tap("", 1, 2, 8));
+        let looks = looks.expect("there is room");
+        looks.link(None).expect("the name is free");
+        let other = Segment::open(folder.path(), "seats", Kind::Tap).expect("it opens").expect("it is there");
+        // As a process leaves it that has died.
+        looks.seat(0).set(SeatState::Taken);
+        assert!(locks::lock(&other.file, 0).expect("a lock"));
+        assert_eq!(looks.owner(0).status, Status::Dead);
+        other.take(0).expect("it has the lock");
+        assert_eq!(looks.owner(0).status, Status::Alive);
+    }
 }

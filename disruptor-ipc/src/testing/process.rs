@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::schedule::PRODUCER;
 use super::trace::Event;
-use crate::{Error, Options, Processes};
+use crate::{Error, Options, Processes, Shareable};
 
 /// The process's part.
 pub(super) const PART: &str = "DISRUPTOR_FAULTS_PART";
@@ -133,7 +133,7 @@ impl Part {
     /// If the pipeline fails, so that the process doesn't end well.
     pub fn play<T>(&self, pipeline: T, write: impl FnMut(&mut <T::Producer as Publisher>::Event, Sequence))
     where
-        T: Processes<Producer: Publisher>,
+        T: Processes<Event: Shareable, Producer: Publisher>,
     {
         while self.order() != Order::Attach {}
         let options = &self.0.options;

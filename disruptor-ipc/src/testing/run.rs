@@ -15,7 +15,8 @@ use super::processes::{End, NAME, Process, Program};
 use super::rules::Rule;
 use super::schedule::{self, Condition, Mode, PRODUCER, Schedule, Step};
 use super::trace::{Entry, Event, Trace};
-use crate::segment::{is_stopped, upstreams};
+use crate::declaration::upstreams;
+use crate::segment::is_stopped;
 use crate::{Options, Ring, Status};
 
 /// The longest pause between two looks at the processes.

@@ -1,4 +1,5 @@
-//! Parking and waking between processes: no wake-up is lost, also if the process that should send it dies.
+//! Pipelines of several processes: no wake-up is lost, also if the process that should send it dies, and what
+//! follows a death keeps the order on each slot.
 //!
 //! Bounds: those of `blocking`. The model's memory believes that it lies in a segment, so that its signals
 //! take the paths for several processes. The threads of the model play the processes. Instead of the kernel's
@@ -9,11 +10,12 @@ use std::io;
 use super::{Event, Model, RING, STAGES, check, read};
 use crate::barrier::{After, Head};
 use crate::failure::BoxError;
+use crate::member::Member;
 use crate::memory::{AnyMemory, Memory, RingMemory};
 use crate::publication::{Publication, Single};
 use crate::segment::{FailureText, News, Segment};
 use crate::stage::{event, ring};
-use crate::sync::{Arc, AtomicU64};
+use crate::sync::{Arc, AtomicU64, Tally, thread};
 use crate::wait::{Blocking, Yielding};
 
 /// Leaves the pipeline's memory where it is.
@@ -40,6 +42,10 @@ unsafe impl Segment for NoFile {
 
     fn marks(&self) -> *const AtomicU64 {
         self.0.as_ptr()
+    }
+
+    fn notes(&self) -> &[Tally] {
+        &[]
     }
 
     fn tell(&self, _: News<'_>) {}
@@ -130,6 +136,50 @@ fn a_stage_omits_what_dead_producers_have_not_published() {
         producer.publish(|event| event.set(7)).expect("it is open");
         drop(producer);
         assert_eq!(read(stage), [0, 7]);
+        model.ends_well();
+    });
+}
+
+/// The process of the first stage has died. A thread of another one passes the events on, and wakes the second
+/// stage.
+#[test]
+fn a_skipped_stage_passes_on_every_event() {
+    check(2, || {
+        let model = model::<2>();
+        let mut producer = model.producer::<After<1>, Yielding, _>(parks());
+        let present = Member::new(Arc::clone(&model.0) as _).present().expect("it is there");
+        let skips = thread::spawn(move || {
+            while !present.stage(0).1 {
+                if !present.skip(0) {
+                    thread::yield_now();
+                }
+            }
+        });
+        let behind = model.reads::<After<0>, Blocking>(1, parks());
+        producer.publish(|event| event.set(1)).expect("it is open");
+        drop(producer);
+        assert_eq!(read(behind), [1]);
+        skips.join().expect("no panic");
+        model.ends_well();
+    });
+}
+
+/// The process of the first stage has died, which ends the pipeline. The second stage and the producer are
+/// parked.
+#[test]
+fn the_end_of_a_dead_stage_reaches_all_that_wait() {
+    check(2, || {
+        let model = model::<2>();
+        let mut producer = model.producer::<After<1>, Blocking, _>(parks());
+        for value in 1..=2 {
+            producer.publish(|event| event.set(value)).expect("there is room");
+        }
+        let present = Member::new(Arc::clone(&model.0) as _).present().expect("it is there");
+        let behind = model.reads::<After<0>, Blocking>(1, parks());
+        let buries = thread::spawn(move || present.end_dead_stage(0));
+        assert!(producer.publish(|event| event.set(3)).is_err());
+        assert_eq!(read(behind), []);
+        buries.join().expect("no panic");
         model.ends_well();
     });
 }

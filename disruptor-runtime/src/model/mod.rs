@@ -22,6 +22,7 @@ mod multi;
 mod release;
 mod single;
 mod stop;
+mod tap;
 #[cfg(feature = "async")]
 mod tasks;
 

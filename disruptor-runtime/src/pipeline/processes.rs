@@ -13,15 +13,17 @@ use crate::member::Member;
 use crate::memory::end::stage_ended;
 use crate::memory::passed_before;
 use crate::memory::{Memory, RingMemory};
+use crate::notes::{Notes, Role};
 use crate::producer::{Overflow, Producer};
 use crate::progress;
 use crate::publication::Publication;
 use crate::run_plan::{RunPlan, Warning};
 use crate::running::Running;
 use crate::segment::{Layout, Segment};
-use crate::stage::launch::{Collect, Launch, Places, Task};
+use crate::stage::launch::{Collect, Launch, Task};
+use crate::stage::places::{Places, Wanted};
 use crate::sync::{Arc, Ordering};
-use crate::wait::{self, Wait};
+use crate::wait::{self, Wait, Waiters};
 
 impl<S, I, E, P, W, const N: usize, const COUNT: usize> Pipeline<S, I, E, P, W, N, COUNT>
 where
@@ -35,8 +37,7 @@ where
     #[doc(hidden)]
     pub const LAYOUT: Layout = RingMemory::<E, P, N, COUNT>::LAYOUT;
 
-    /// Creates the pipeline's memory in a segment, and plans the threads of this process: those of the stages
-    /// with the `chosen` names, or of all that have a handler here; and the pollers, if it has them. Starts
+    /// Creates the pipeline's memory in a segment, and plans the threads and pollers of this process. Starts
     /// nothing.
     ///
     /// # Safety
@@ -46,19 +47,20 @@ where
     pub unsafe fn place(
         mut self,
         segment: Arc<dyn Segment>,
-        chosen: Option<Vec<String>>,
-        with_pollers: bool,
+        wanted: Wanted,
     ) -> Result<Placed<S, I, E, P, W, N, COUNT>, PlaceError> {
         const { assert!(!needs_drop::<E>() && !needs_drop::<P>(), "what processes share has no destructor") };
         // SAFETY: the caller guarantees the same.
         let memory = unsafe { RingMemory::in_segment(self.ring, Self::TOPOLOGY, &mut self.event, segment)? };
         wait::prepare::<W>();
         asymmetric::register_between_processes();
-        let places = Places::choose(chosen, with_pollers);
-        let mut plan = Launch::with_places(Arc::clone(&memory), places);
+        let mut plan = Launch::with_places(Arc::clone(&memory), Places::new(wanted));
         // SAFETY: the plan was created for these stages, and is empty.
         let (collect, pollers) = unsafe { self.stages.launch(&mut plan) };
-        let (elsewhere, polled, mut warnings) = (plan.elsewhere(), plan.polled(), Vec::new());
+        let places = plan.places();
+        let (elsewhere, polled, mut warnings) = (places.elsewhere.clone(), places.polled.clone(), Vec::new());
+        let mut roles = vec![(None, Role::Thread(<W as Waiters>::WAKE))];
+        roles.extend(places.roles.iter().map(|(word, role)| (Some(*word), *role)));
         let Self { event, wait, overflow, settings, .. } = self;
         let tasks = plan.into_tasks(&settings, &mut warnings)?;
         if settings.huge_pages {
@@ -66,7 +68,7 @@ where
             warnings.push(Warning::HugePagesRefused { reason });
         }
         let plan = RunPlan::new(&*memory, &tasks, None, warnings);
-        Ok(Placed { memory, event, wait, overflow, tasks, elsewhere, polled, collect, pollers, plan })
+        Ok(Placed { memory, event, wait, overflow, tasks, elsewhere, polled, roles, collect, pollers, plan })
     }
 }
 
@@ -97,6 +99,8 @@ where
     elsewhere: Vec<usize>,
     /// The progress words of the pollers that this process has.
     polled: Vec<usize>,
+    /// How this process was built to run the stage with each word, and the producer.
+    roles: Vec<(Option<usize>, Role)>,
     collect: Collect<'static, S::Handlers>,
     pollers: S::Pollers,
     plan: RunPlan,
@@ -123,6 +127,26 @@ where
     /// Returns the progress words of the stages that run in other processes.
     pub fn elsewhere(&self) -> Vec<usize> {
         self.elsewhere.clone()
+    }
+
+    /// Returns the first part that the segment's processes run in another way than this one would: a line for
+    /// theirs, and a line for ours.
+    pub fn difference(&self) -> Option<(String, String)> {
+        let notes = Notes::of(&*self.memory);
+        self.roles.iter().find_map(|(word, here)| {
+            let there = notes.role(*word).filter(|there| there != here)?;
+            let stage =
+                word.map(|word| format!("stage {}", self.memory.cold().control.stage_list.name_of(word)));
+            let part = stage.as_deref().unwrap_or("producer");
+            Some((format!("{part}: {there}"), format!("{part}: {here}")))
+        })
+    }
+
+    /// Makes the way in which this process runs each part that of all. Call this only while no other process
+    /// has the segment.
+    pub fn note_roles(&self) {
+        let notes = Notes::of(&*self.memory);
+        self.roles.iter().for_each(|(word, role)| notes.set_role(*word, *role));
     }
 
     /// Returns a handle for the thread that keeps this process in step with the others.

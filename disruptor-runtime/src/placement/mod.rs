@@ -17,7 +17,8 @@ use system::{Allowed, PINS, current_core, make_real_time, mask, pin, set_mask};
 #[cfg(feature = "tracing")]
 pub(crate) use threads::use_shared_cores;
 pub(crate) use threads::{
-    Cores, Placed, Placement, SystemSettings, choose_cores, unpin_if_unsupported, warn_if_caller_is_pinned,
+    Cores, Placed, Placement, SystemSettings, adopt_cores, choose_cores, unpin_if_unsupported,
+    warn_if_caller_is_pinned,
 };
 
 /// The valid real-time priorities on Linux.

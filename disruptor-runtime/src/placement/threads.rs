@@ -97,6 +97,25 @@ pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mu
     }
 }
 
+/// Does the same with the choice of another process, which has a core or `None` for each thread.
+pub(crate) fn adopt_cores(
+    threads: &mut [(&str, &mut Placement)],
+    chosen: &[Option<usize>],
+    warnings: &mut Vec<Warning>,
+) {
+    let (mut without, mut unpinned) = (0, Vec::new());
+    for ((name, placement), core) in threads.iter_mut().zip(chosen).filter(|((_, it), _)| it.core.is_none()) {
+        without += 1;
+        placement.core = *core;
+        if core.is_none() {
+            unpinned.push((*name).to_owned());
+        }
+    }
+    if !unpinned.is_empty() {
+        warnings.push(Warning::TooFewCores { threads: without, cores: without - unpinned.len(), unpinned });
+    }
+}
+
 /// Removes all cores, with a warning, if the system can't pin threads. Pipelines that name cores then still
 /// run.
 pub(crate) fn unpin_if_unsupported(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {

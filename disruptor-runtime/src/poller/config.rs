@@ -6,6 +6,7 @@ use crate::barrier::Barrier;
 use crate::error::Why;
 use crate::memory::Memory;
 use crate::monitor::Position;
+use crate::notes::Role;
 use crate::stage::launch::Launch;
 use crate::stage::{Events, ReadTogether, Ring};
 use crate::wait::{self, PhasedBackoff, Wait, Waiters};
@@ -131,12 +132,15 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
         wait::prepare::<W>();
         let wakes = (wait, F::WAKE);
         let memory = plan.shared_memory();
+        let is_wanted = plan.polls(word, Role::Poller(<W as Waiters>::WAKE, on_drop == OnDrop::Release));
         // The word holds still only once no other process has the poller, or skips events for it.
-        if !plan.polls(word) || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
+        if !is_wanted || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
             return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Elsewhere));
         }
-        if Position::of(&[memory.stage(word)]).released {
-            return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Released));
+        let Position { ended, released, .. } = Position::of(&[memory.stage(word)]);
+        if ended {
+            let why = if released { Why::Released } else { Why::EndedEarlier };
+            return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, why));
         }
         // SAFETY: the caller guarantees that `word` and `B` are right, and `PolledStage`'s makers that `view`
         // is.

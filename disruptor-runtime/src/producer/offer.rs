@@ -6,6 +6,7 @@ use super::{Batch, Producer, ProducerTypes, SlowPath};
 use crate::Sequence;
 use crate::error::{TryBatchError, TryPublishError};
 use crate::memory::Memory;
+use crate::notes::Notes;
 use crate::publication::{Publication, Refused};
 
 /// What happens to an event that is offered while the ring is full.
@@ -123,6 +124,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
             (Refused::Full, Overflow::Error) => Err(TryPublishError::Full),
             (Refused::Full, Overflow::DropNewest) => {
                 self.memory.cold().control.drop_events(count);
+                Notes::of(self.memory).add_dropped(count);
                 Ok(None)
             }
         }

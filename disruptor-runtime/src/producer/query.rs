@@ -4,6 +4,7 @@ use super::{Producer, ProducerTypes};
 use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::memory::{AnyMemory, Memory};
+use crate::notes;
 use crate::progress;
 use crate::publication::Publication;
 
@@ -41,7 +42,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        self.memory.cold().control.dropped()
+        notes::dropped(self.memory())
     }
 
     /// Every stage has handled all events before this sequence.

@@ -6,6 +6,7 @@ use super::hooks::{Hooked, Timed};
 use super::{Apply, Fused, HandlerSlot, OnError, Stop, Tail};
 use crate::barrier::Barrier;
 use crate::memory::{AnyMemory, Memory};
+use crate::notes::Role;
 use crate::stage::launch::Collect;
 use crate::stage::launch::{Launch, Slot};
 use crate::wait::{PhasedBackoff, Wait, Waiters};
@@ -24,7 +25,7 @@ pub(crate) struct Options {
     pub(crate) core: Option<usize>,
     pub(crate) batch: Option<usize>,
     pub(crate) name: Option<String>,
-    /// The stage also sees events that earlier stages withhold.
+    /// The stage also sees events that earlier stages withhold. Only that of the setting `clear` does.
     pub(crate) sees_withheld: bool,
     /// Set just before the stage starts: the progress words of all earlier stages that may withhold events
     /// from it.
@@ -262,6 +263,7 @@ where
         Self: 'a,
     {
         self.find_earlier_stages(plan.memory(), word);
+        plan.places().add(word, Role::Fused, self.options.sees_withheld);
         let slot = Slot::new();
         let taken = slot.clone();
         // SAFETY: the caller guarantees that what the stage waits for has passed an event before `Fused` gets

@@ -6,14 +6,17 @@ use std::marker::PhantomData;
 use crate::barrier::Barrier;
 use crate::error::SpawnError;
 use crate::memory::{AnyMemory, Memory};
+use crate::notes::{Notes, Role};
 use crate::panics::drop_quietly;
 use crate::placement::{self, Cores, PRIORITIES, Placed, Placement, STACK_SIZES, SystemSettings};
+use crate::progress::END;
 use crate::run_plan::{RunPlan, Scheduling, ThreadPlan, Warning};
 use crate::self_publish::OwnThread;
+use crate::stage::places::Places;
 use crate::stage::{self, Apply, At, HandlerSlot, OnError, Options, Stage, Tail};
 use crate::stage_list::StageList;
-use crate::sync::{Arc, Cell, Condvar, Mutex, PoisonError, lock, thread};
-use crate::wait::{self, Wait, Waiters};
+use crate::sync::{Arc, Cell, Condvar, Mutex, Ordering, PoisonError, lock, thread};
+use crate::wait::{self, Wait, Waiters, Wake};
 
 /// The threads that a pipeline with the stages `S` is about to start.
 pub struct Launch<'a, M: 'a, S: 'a> {
@@ -21,69 +24,6 @@ pub struct Launch<'a, M: 'a, S: 'a> {
     stages: PhantomData<&'a S>,
     tasks: Vec<Task<'a>>,
     places: Cell<Places>,
-}
-
-/// Which stages run in this process.
-#[derive(Debug, Default)]
-pub(crate) struct Places {
-    /// The names of the stages that this process runs, if it has chosen some.
-    chosen: Option<Vec<String>>,
-    /// The progress words of the stages that run in other processes.
-    elsewhere: Vec<usize>,
-    /// The words of a thread with stages of both kinds.
-    split: Vec<usize>,
-    /// True if the pollers belong to other processes.
-    without_pollers: bool,
-    /// The progress words of the pollers that this process has.
-    polled: Vec<usize>,
-}
-
-impl Places {
-    /// Chooses the stages with these names, or all that have a handler; and their pollers, or none.
-    pub(crate) fn choose(chosen: Option<Vec<String>>, with_pollers: bool) -> Self {
-        Self { chosen, without_pollers: !with_pollers, ..Self::default() }
-    }
-
-    /// Returns true if the thread of the stages with these words runs in this process. Those with the words
-    /// `away` have handlers that say otherwise.
-    fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
-        let is_chosen = |word: &usize| {
-            let name = stage_list.name_of(*word);
-            self.chosen.as_ref().is_none_or(|chosen| chosen.iter().any(|stage| stage == name))
-        };
-        let here = words.iter().filter(|word| !away.contains(word) && is_chosen(word)).count();
-        if here == words.len() {
-            return true;
-        }
-        self.elsewhere.extend(words);
-        if here > 0 {
-            self.split = words.to_vec();
-        }
-        false
-    }
-
-    /// Returns true if this process has the poller with this word.
-    fn polls(&mut self, stage_list: &StageList, word: usize) -> bool {
-        let name = stage_list.name_of(word);
-        let is_chosen = self.chosen.as_ref().is_none_or(|chosen| chosen.iter().any(|stage| stage == name));
-        let polls = is_chosen && !self.without_pollers;
-        if polls {
-            self.polled.push(word);
-        }
-        polls
-    }
-
-    /// Returns the error for stages that can't run as they are placed. Without a segment, all must run here.
-    fn check(&self, stage_list: &StageList, has_segment: bool) -> Result<(), SpawnError> {
-        if !self.split.is_empty() {
-            let stages = self.split.iter().map(|word| stage_list.name_of(*word).to_owned()).collect();
-            return Err(SpawnError::SplitThread { stages });
-        }
-        match self.elsewhere.first() {
-            Some(word) if !has_segment => Err(SpawnError::Elsewhere { stage: stage_list.name_of(*word) }),
-            _ => Ok(()),
-        }
-    }
 }
 
 /// Collects the handlers once every thread has ended.
@@ -158,22 +98,18 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         Self { memory, stages: PhantomData, tasks: Vec::new(), places: Cell::new(places) }
     }
 
-    /// Returns true if this process has the poller with this word.
-    pub(crate) fn polls(&self, word: usize) -> bool {
+    /// Adds the poller with this word. Returns true if this process has it.
+    pub(crate) fn polls(&self, word: usize, role: Role) -> bool {
         let mut places = self.places.take();
+        places.add(word, role, false);
         let polls = places.polls(&self.memory.cold().control.stage_list, word);
         self.places.set(places);
         polls
     }
 
-    /// Returns the progress words of the pollers that this process has.
-    pub(crate) fn polled(&mut self) -> Vec<usize> {
-        self.places.get_mut().polled.clone()
-    }
-
-    /// Returns the progress words of the stages that run in other processes.
-    pub(crate) fn elsewhere(&mut self) -> Vec<usize> {
-        self.places.get_mut().elsewhere.clone()
+    /// Returns where the stages run that were added so far.
+    pub(crate) fn places(&mut self) -> &mut Places {
+        self.places.get_mut()
     }
 
     pub(crate) fn memory(&self) -> &M {
@@ -216,7 +152,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
             away.push(word);
         }
         tail.elsewhere(&mut away);
-        if !self.places.get_mut().runs(&self.memory.cold().control.stage_list, &words, &away) {
+        if !self.runs(&words, &away, <W as Waiters>::WAKE, &stage.options) {
             handler.put(stage.apply.into_handler_slot().give_back());
             tail.give_back();
             return slot;
@@ -239,6 +175,19 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         slot
     }
 
+    /// Returns true if the thread of the stages with these words runs in this process: see [`Places::runs`].
+    /// `wake` and `options` are those of the first.
+    fn runs(&mut self, words: &[usize], away: &[usize], wake: Wake, options: &Options) -> bool {
+        let places = self.places.get_mut();
+        places.add(words[0], Role::Thread(wake), options.sees_withheld);
+        let runs = places.runs(&self.memory.cold().control.stage_list, words, away);
+        if !runs {
+            // The thread never starts here, but it takes one of the pipeline's cores.
+            self.add(words.to_vec(), options.clone(), String::new(), Box::new(drop));
+        }
+        runs
+    }
+
     /// Adds the thread of the stages with these words. `options` and `wait` are those of the first.
     // Separate from `stage`, so that it is not compiled for each stage's types.
     fn add(&mut self, words: Vec<usize>, options: Options, wait: String, work: Work<'a>) {
@@ -256,22 +205,23 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         settings: &SystemSettings,
         warnings: &mut Vec<Warning>,
     ) -> Result<Vec<Task<'a>>, SpawnError> {
-        let cold = self.memory.cold();
-        self.places.into_inner().check(&cold.control.stage_list, cold.segment.is_some())?;
-        place(self.tasks, self.memory.ring(), settings, warnings)
+        let (cold, places) = (self.memory.cold(), self.places.into_inner());
+        places.check(&cold.control.stage_list, cold.segment.is_some())?;
+        place(&*self.memory, self.tasks, &places.elsewhere, settings, warnings)
     }
 }
 
 /// Decides where each thread runs, and fails if a required setting isn't available. Adds a warning for each
-/// optional part of `settings` that isn't.
+/// optional part of `settings` that isn't. Leaves out the tasks whose words are `elsewhere`.
 // What follows doesn't depend on a pipeline's types, so it is compiled once.
 fn place<'a>(
+    memory: &dyn AnyMemory,
     mut tasks: Vec<Task<'a>>,
-    ring: usize,
+    elsewhere: &[usize],
     settings: &SystemSettings,
     warnings: &mut Vec<Warning>,
 ) -> Result<Vec<Task<'a>>, SpawnError> {
-    let cores = placement::cores();
+    let (cores, ring) = (placement::cores(), memory.ring());
     if let Some(priority) = settings.priority
         && !PRIORITIES.contains(&priority)
     {
@@ -281,21 +231,11 @@ fn place<'a>(
         return Err(SpawnError::StackSize { bytes });
     }
     tasks.iter_mut().for_each(|task| task.stack_size = settings.stack_size);
-    let mut threads: Vec<_> =
-        tasks.iter_mut().map(|task| (task.thread.as_str(), &mut task.placement)).collect();
-    match &settings.cores {
-        Cores::Auto => placement::choose_cores(&mut threads, warnings),
-        Cores::List(given) if !given.is_empty() => {
-            let without: Vec<_> =
-                threads.iter_mut().filter(|(_, placement)| placement.core.is_none()).collect();
-            if without.len() > given.len() {
-                return Err(SpawnError::TooFewCores { threads: without.len(), cores: given.clone() });
-            }
-            for ((_, placement), core) in without.into_iter().zip(given) {
-                (placement.core, placement.required) = (Some(*core), true);
-            }
-        }
-        Cores::Unpinned | Cores::List(_) => placement::warn_if_caller_is_pinned(&threads, warnings),
+    let has_cores = share_cores(memory, &mut tasks, &settings.cores, warnings)?;
+    tasks.retain(|task| !elsewhere.contains(&task.words[0]));
+    let mut threads = placements(&mut tasks);
+    if !has_cores {
+        placement::warn_if_caller_is_pinned(&threads, warnings);
     }
     placement::unpin_if_unsupported(&mut threads, warnings);
     threads.into_iter().for_each(|(_, placement)| placement.priority = settings.priority);
@@ -315,6 +255,45 @@ fn place<'a>(
         }
     }
     Ok(tasks)
+}
+
+/// Gives the setting's cores to the threads of all processes. Returns false if it has none.
+fn share_cores(
+    memory: &dyn AnyMemory,
+    tasks: &mut [Task<'_>],
+    cores: &Cores,
+    warnings: &mut Vec<Warning>,
+) -> Result<bool, SpawnError> {
+    match cores {
+        Cores::Auto => {
+            // The choice depends on the calling thread's core, so the process that makes the ring chooses for all.
+            let notes = Notes::of(memory);
+            let noted: Option<Vec<_>> = tasks.iter().map(|task| notes.core(task.words[0])).collect();
+            match noted {
+                Some(noted) => placement::adopt_cores(&mut placements(tasks), &noted, warnings),
+                None => placement::choose_cores(&mut placements(tasks), warnings),
+            }
+            if memory.segment().is_some_and(|segment| segment.is_new()) {
+                tasks.iter().for_each(|task| notes.set_core(task.words[0], task.placement.core));
+            }
+        }
+        Cores::List(given) if !given.is_empty() => {
+            let without: Vec<_> = tasks.iter_mut().filter(|task| task.placement.core.is_none()).collect();
+            if without.len() > given.len() {
+                return Err(SpawnError::TooFewCores { threads: without.len(), cores: given.clone() });
+            }
+            for (task, core) in without.into_iter().zip(given) {
+                (task.placement.core, task.placement.required) = (Some(*core), true);
+            }
+        }
+        Cores::Unpinned | Cores::List(_) => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Returns the name and the placement of each thread.
+fn placements<'t>(tasks: &'t mut [Task<'_>]) -> Vec<(&'t str, &'t mut Placement)> {
+    tasks.iter_mut().map(|task| (task.thread.as_str(), &mut task.placement)).collect()
 }
 
 impl<'a> Task<'a> {
@@ -360,10 +339,14 @@ impl<'a> Task<'a> {
     /// placed.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
+        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process has their
+        // locks, which that one has released afterwards.
+        let has_ended = memory.segment().is_some()
+            && words.iter().all(|word| memory.words(*word).word.load(Ordering::Relaxed) & END != 0);
         move || {
             // Marked for as long as the user's code runs here, drops at the end included.
             let own = OwnThread::mark(&*memory, words);
-            work(start.ready(stage, number, &placement));
+            work(start.ready(stage, number, &placement) && !has_ended);
             own.end();
         }
     }

@@ -20,6 +20,7 @@ mod outcome;
 mod per_batch;
 mod per_event;
 mod placeholder;
+pub(crate) mod places;
 mod recovery;
 mod run;
 mod shard;

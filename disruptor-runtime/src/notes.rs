@@ -1,0 +1,146 @@
+//! What the processes of a pipeline note for each other beside its memory: how many events were dropped, how
+//! the producer and each stage run, and which cores were chosen for them.
+//!
+//! The words are the count, a role for the producer, and a role and a core for each progress word. Zero means
+//! that nothing is noted. A process notes roles and cores only while no other one has the segment, so no
+//! operation here orders anything.
+
+use std::fmt;
+
+use crate::memory::AnyMemory;
+use crate::sync::{Ordering, Tally};
+use crate::wait::Wake;
+
+/// How the producer or a stage runs. Processes must agree on it, because it decides who sends wake-ups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// On a thread of its own, whose wait needs these wake-ups.
+    Thread(Wake),
+    /// On the thread of another stage.
+    Fused,
+    /// As a poller. The flag is true for `poll: release`.
+    Poller(Wake, bool),
+}
+
+impl Role {
+    /// Returns all roles. Rings store a role as its position here, so add new ones at the end.
+    fn all() -> impl Iterator<Item = Self> {
+        let waits = [Wake::Never, Wake::Dozing, Wake::Lite, Wake::Fenced].into_iter();
+        let waiting =
+            waits.flat_map(|wake| [Self::Thread(wake), Self::Poller(wake, false), Self::Poller(wake, true)]);
+        [Self::Fused].into_iter().chain(waiting)
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (what, wake) = match self {
+            Self::Thread(wake) => ("a thread", wake),
+            Self::Fused => return f.write_str("on the thread of another stage"),
+            Self::Poller(wake, true) => ("a poller with `release`", wake),
+            Self::Poller(wake, false) => ("a poller with `end`", wake),
+        };
+        let waits = match wake {
+            Wake::Never => "never blocks",
+            Wake::Dozing => "blocks after a long idle time",
+            Wake::Lite => "blocks like `LiteBlocking`",
+            Wake::Fenced => "blocks",
+        };
+        write!(f, "{what} whose wait {waits}")
+    }
+}
+
+/// The notes of a pipeline. A pipeline of one process has none: it notes nothing, and finds nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct Notes<'a>(&'a [Tally]);
+
+impl<'a> Notes<'a> {
+    /// Returns how many words the notes take for this number of progress words.
+    #[must_use]
+    pub const fn words(stages: usize) -> usize {
+        2 + 2 * stages
+    }
+
+    /// Uses these words: as many as [`words`](Self::words) says, or none.
+    #[must_use]
+    pub fn new(words: &'a [Tally]) -> Self {
+        Self(words)
+    }
+
+    pub(crate) fn of(memory: &'a dyn AnyMemory) -> Self {
+        Self(memory.segment().map_or(&[], |segment| segment.notes()))
+    }
+
+    /// Returns how many events the producers of all processes have dropped.
+    #[must_use]
+    pub fn dropped(self) -> Option<u64> {
+        self.get(0)
+    }
+
+    pub(crate) fn add_dropped(self, events: usize) {
+        if let Some(dropped) = self.0.first() {
+            dropped.fetch_add(events as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the role of the stage with this word, or that of the producer for `None`.
+    pub(crate) fn role(self, word: Option<usize>) -> Option<Role> {
+        Role::all().nth(self.get(role_at(word))?.checked_sub(1)? as usize)
+    }
+
+    pub(crate) fn set_role(self, word: Option<usize>, role: Role) {
+        let position = Role::all().position(|known| known == role).expect("the list has all roles");
+        self.set(role_at(word), position as u64 + 1);
+    }
+
+    /// Returns what `cores: auto` has chosen for the thread with this word: a core, or none.
+    pub(crate) fn core(self, word: usize) -> Option<Option<usize>> {
+        let noted = self.get(role_at(Some(word)) + 1)?.checked_sub(1)?;
+        Some((noted as usize).checked_sub(1))
+    }
+
+    pub(crate) fn set_core(self, word: usize, core: Option<usize>) {
+        self.set(role_at(Some(word)) + 1, core.map_or(1, |core| core as u64 + 2));
+    }
+
+    fn get(self, index: usize) -> Option<u64> {
+        self.0.get(index).map(|word| word.load(Ordering::Relaxed))
+    }
+
+    fn set(self, index: usize, value: u64) {
+        if let Some(word) = self.0.get(index) {
+            word.store(value, Ordering::Relaxed);
+        }
+    }
+}
+
+fn role_at(word: Option<usize>) -> usize {
+    word.map_or(1, |word| 2 + 2 * word)
+}
+
+/// Returns how many events were offered and dropped, in all processes.
+pub(crate) fn dropped(memory: &dyn AnyMemory) -> u64 {
+    Notes::of(memory).dropped().unwrap_or_else(|| memory.control().dropped())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_are_read_as_they_were_written() {
+        let words: Vec<_> = (0..Notes::words(2)).map(|_| Tally::new(0)).collect();
+        let notes = Notes::new(&words);
+        assert_eq!((notes.dropped(), notes.role(Some(1)), notes.core(1)), (Some(0), None, None));
+        notes.set_core(0, None);
+        notes.set_core(1, Some(0));
+        notes.add_dropped(3);
+        for role in Role::all() {
+            for word in [None, Some(0), Some(1)] {
+                notes.set_role(word, role);
+                assert_eq!(notes.role(word), Some(role));
+            }
+        }
+        assert_eq!((notes.dropped(), notes.core(0), notes.core(1)), (Some(3), Some(None), Some(Some(0))));
+    }
+}

@@ -1,0 +1,102 @@
+//! Decides which stages run in this process, if a pipeline has several.
+
+use crate::error::SpawnError;
+use crate::notes::Role;
+use crate::stage_list::StageList;
+
+/// What a process wants to run.
+#[derive(Clone, Debug)]
+pub struct Wanted {
+    /// The names of its stages, or `None` for all that have a handler.
+    pub stages: Option<Vec<String>>,
+    /// True if it takes the pollers among them.
+    pub pollers: bool,
+    /// True if it has the producer.
+    pub producer: bool,
+}
+
+impl Default for Wanted {
+    fn default() -> Self {
+        Self { stages: None, pollers: true, producer: true }
+    }
+}
+
+impl Wanted {
+    /// Returns whether the process has chosen this stage by its name, if it has chosen any.
+    fn names(&self, stage: &str) -> Option<bool> {
+        self.stages.as_ref().map(|stages| stages.iter().any(|name| name == stage))
+    }
+}
+
+/// Where the stages run.
+#[derive(Debug, Default)]
+pub(crate) struct Places {
+    wanted: Wanted,
+    /// The progress words of the stages that run in other processes.
+    pub(crate) elsewhere: Vec<usize>,
+    /// The progress words of the pollers that this process has.
+    pub(crate) polled: Vec<usize>,
+    /// The role of each progress word, wherever it runs.
+    pub(crate) roles: Vec<(usize, Role)>,
+    /// The word of the stage that the setting `clear` has added.
+    clear: Option<usize>,
+    /// The words of a thread with stages of this process and of others.
+    split: Vec<usize>,
+}
+
+impl Places {
+    pub(crate) fn new(wanted: Wanted) -> Self {
+        Self { wanted, ..Self::default() }
+    }
+
+    /// Adds a stage. Call this for all stages of a thread before [`runs`](Self::runs).
+    pub(crate) fn add(&mut self, word: usize, role: Role, is_clear: bool) {
+        self.roles.push((word, role));
+        if is_clear {
+            self.clear = Some(word);
+        }
+    }
+
+    /// Returns true if the thread of the stages with these words runs in this process. Those with the words
+    /// `away` have handlers that say otherwise.
+    pub(crate) fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
+        let names = |word: usize| self.wanted.names(stage_list.name_of(word));
+        // Every process has the handler of `clear`. So it follows the other stages of its thread, or else the
+        // producer.
+        let others = words.iter().filter(|word| Some(**word) != self.clear);
+        let here: Vec<_> = others.map(|word| !away.contains(word) && names(*word) != Some(false)).collect();
+        let runs = if here.is_empty() {
+            self.wanted.producer || names(words[0]) == Some(true)
+        } else {
+            !here.contains(&false)
+        };
+        if !runs {
+            self.elsewhere.extend(words);
+            if here.contains(&true) {
+                self.split = words.to_vec();
+            }
+        }
+        runs
+    }
+
+    /// Returns true if this process has the poller with this word.
+    pub(crate) fn polls(&mut self, stage_list: &StageList, word: usize) -> bool {
+        let polls = self.wanted.pollers && self.wanted.names(stage_list.name_of(word)) != Some(false);
+        if polls {
+            self.polled.push(word);
+        }
+        polls
+    }
+
+    /// Returns the error for stages that can't run as they are placed. Without a segment, all must run here.
+    pub(crate) fn check(&self, stage_list: &StageList, has_segment: bool) -> Result<(), SpawnError> {
+        if !self.split.is_empty() {
+            let stages = self.split.iter().map(|word| stage_list.name_of(*word).to_owned()).collect();
+            return Err(SpawnError::SplitThread { stages });
+        }
+        match self.elsewhere.first() {
+            Some(word) if !has_segment => Err(SpawnError::Elsewhere { stage: stage_list.name_of(*word) }),
+            _ => Ok(()),
+        }
+    }
+}

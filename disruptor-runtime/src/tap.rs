@@ -1,0 +1,322 @@
+//! The ring through which a tap passes copies of events to observers in other processes.
+//!
+//! A slot consists of atomic words: a stamp, the event's sequence, and the event. An observer sees by the stamp
+//! if a copy was overwritten while it read. So the tap can leave any observer behind, even a stopped one.
+//!
+//! Positions count the copies from 0, without gaps. They differ from sequences behind a filter and after a
+//! restart.
+
+use std::time::Duration;
+
+use crate::Sequence;
+use crate::sync::{AtomicI64, AtomicU32, AtomicU64, Futex, Ordering, fence, hint};
+
+/// The position of a seat that holds nothing back.
+const FREE: i64 = i64::MAX;
+
+/// What a tap and its observers share besides seats and slots. Zeros are the value for a new tap.
+#[repr(C, align(64))]
+#[derive(Debug, Default)]
+pub struct TapWords {
+    /// Every position below this was written.
+    cursor: AtomicI64,
+    /// The last copy's sequence less its position. It only rises.
+    offset: AtomicI64,
+    /// Rises each time that an observer takes a seat.
+    joins: AtomicU32,
+    /// Not 0 if observers may sleep on `moved`.
+    sleepers: AtomicU32,
+    /// The tap writes the positions below this without a look for new seats.
+    reach: AtomicI64,
+    moved: Futex,
+}
+
+impl TapWords {
+    /// Returns how many copies the tap has written.
+    #[inline]
+    #[must_use]
+    pub fn cursor(&self) -> i64 {
+        // Acquire: pairs with `TapWriter::write`, so the copies below it are there.
+        self.cursor.load(Ordering::Acquire)
+    }
+
+    /// Wakes the observers that sleep. Call this after a store that they wait for.
+    #[inline]
+    pub fn wake(&self) {
+        // Pairs with the fence in `TapReader::sleep`: this sees the flag, or the observer sees the store. Also
+        // pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
+        fence(Ordering::SeqCst);
+        if self.sleepers.load(Ordering::Relaxed) != 0 {
+            // Relaxed: the rise of the count, which follows, publishes it.
+            self.sleepers.swap(0, Ordering::Relaxed);
+            self.moved.raise();
+        }
+    }
+}
+
+/// The seat of an observer that holds back the tap.
+#[repr(C, align(64))]
+#[derive(Debug, Default)]
+pub struct Held {
+    /// The next position that the observer reads, or [`FREE`].
+    next: AtomicI64,
+    /// How long it may hold back the tap at a time, in milliseconds.
+    limit: AtomicU32,
+}
+
+impl Held {
+    /// Returns the next position that the observer reads, or `None` if the seat holds nothing back.
+    #[must_use]
+    pub fn next(&self) -> Option<i64> {
+        // Acquire: pairs with `TapReader::hold`: the observer has read everything below it. Also pairs with
+        // `TapReader::join`, so the limit is there.
+        Some(self.next.load(Ordering::Acquire)).filter(|next| *next != FREE)
+    }
+
+    /// Makes the seat hold nothing back.
+    pub fn free(&self) {
+        // Relaxed: the stamps protect an observer that still reads.
+        self.next.store(FREE, Ordering::Relaxed);
+    }
+}
+
+/// The memory of a tap.
+#[derive(Clone, Copy, Debug)]
+pub struct Copies<'a> {
+    /// The cursor, and what goes with it.
+    pub words: &'a TapWords,
+    /// The seats. All are [free](Held::free) in a new tap.
+    pub seats: &'a [Held],
+    /// The words of all slots.
+    pub memory: &'a [AtomicU64],
+    /// The number of slots: a power of two, and at least 2, so that the last copy stays whole during a write.
+    pub slots: i64,
+}
+
+impl Copies<'_> {
+    /// The number of words in a slot before the event: the stamp and the sequence.
+    pub const HEAD: usize = 2;
+
+    /// Returns the slot of a position, for events with this number of words.
+    #[inline(always)]
+    fn slot(&self, position: i64, event: usize) -> &[AtomicU64] {
+        let words = Self::HEAD + event;
+        &self.memory[(position & (self.slots - 1)) as usize * words..][..words]
+    }
+}
+
+/// Returns the stamp of a slot that contains this copy. One less means that it is being written.
+fn stamp(position: i64) -> u64 {
+    2 * position as u64 + 2
+}
+
+/// What the tap knows.
+#[derive(Debug, Default)]
+pub struct TapWriter {
+    /// The position of the next copy.
+    next: i64,
+    /// The position after the present batch.
+    batch_end: i64,
+    /// The last value that the tap has stored in [`TapWords::reach`].
+    reach: i64,
+    /// The value of [`TapWords::joins`] that `free` takes into account.
+    joins: u32,
+    /// No observer needs the slots of the positions below this.
+    free: i64,
+}
+
+impl TapWriter {
+    /// Says how many copies follow, so that the tap looks for new observers only once for all of them.
+    #[inline]
+    pub fn begin_batch(&mut self, size: usize) {
+        self.batch_end = self.next + size as i64;
+    }
+
+    /// Returns true if no observer is known to need the slot of the next copy. Otherwise call
+    /// [`make_room`](Self::make_room).
+    #[inline]
+    pub fn has_room(&mut self, copies: Copies<'_>) -> bool {
+        if self.next >= self.reach {
+            self.renew(copies);
+        }
+        self.next < self.free
+    }
+
+    /// Announces the next copies, and looks for new observers.
+    fn renew(&mut self, copies: Copies<'_>) {
+        self.reach = self.batch_end.clamp(self.next + 1, self.next + copies.slots);
+        // Release: pairs with `TapReader::join`, which then sees a cursor at most a lap below it.
+        copies.words.reach.store(self.reach, Ordering::Release);
+        // Its fence lets this see the new seat, or the observer see the new reach.
+        copies.words.wake();
+        // Acquire: pairs with `TapReader::join`, so the seat is there.
+        let joins = copies.words.joins.load(Ordering::Acquire);
+        if joins != self.joins {
+            (self.joins, self.free) = (joins, 0);
+        }
+    }
+
+    /// Returns true if the next copy has room. Asks `is_lost` about each seat that is in the way, with its
+    /// index and its limit, and leaves the observer behind if that returns true.
+    #[cold]
+    pub fn make_room(
+        &mut self,
+        copies: Copies<'_>,
+        is_lost: &mut dyn FnMut(usize, Duration) -> bool,
+    ) -> bool {
+        let mut slowest = FREE;
+        for (index, seat) in copies.seats.iter().enumerate() {
+            let Some(next) = seat.next() else { continue };
+            // Relaxed: it was written before the position.
+            let limit = Duration::from_millis(seat.limit.load(Ordering::Relaxed).into());
+            // Relaxed: the observer finds later stamps. If it has just moved, it keeps its seat.
+            let is_left = next + copies.slots <= self.next
+                && is_lost(index, limit)
+                && seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            if !is_left {
+                slowest = slowest.min(next);
+            }
+        }
+        self.free = slowest.saturating_add(copies.slots);
+        if self.next >= self.free {
+            // The copies so far must not wait for the end of the batch.
+            copies.words.wake();
+        }
+        self.next < self.free
+    }
+
+    /// Writes the next copy. [Wake](TapWords::wake) the observers after the last one of a batch.
+    #[inline]
+    pub fn write(&mut self, copies: Copies<'_>, sequence: Sequence, event: &[u64]) {
+        let position = self.next;
+        self.next += 1;
+        let slot = copies.slot(position, event.len());
+        slot[0].store(stamp(position) - 1, Ordering::Relaxed);
+        // Pairs with the fence in `read`: an observer that has read one of the new words sees the stamp above.
+        fence(Ordering::Release);
+        slot[1].store(sequence as u64, Ordering::Relaxed);
+        for (to, from) in slot[Copies::HEAD..].iter().zip(event) {
+            to.store(*from, Ordering::Relaxed);
+        }
+        // Relaxed: the store of the cursor publishes both.
+        slot[0].store(stamp(position), Ordering::Relaxed);
+        copies.words.offset.store(sequence - position, Ordering::Relaxed);
+        // Release: pairs with `TapWords::cursor`.
+        copies.words.cursor.store(position + 1, Ordering::Release);
+    }
+}
+
+/// What an observer knows.
+#[derive(Debug)]
+pub struct TapReader {
+    /// The position of the next copy.
+    next: i64,
+    /// The index of its seat, while it holds back the tap.
+    seat: Option<usize>,
+}
+
+impl TapReader {
+    /// Joins with the next copy, or at the latest with the copy before the sequence `from`. That one shows that
+    /// nothing in between was missed.
+    ///
+    /// With the index of a seat that no other observer has, and a limit, it holds back the tap.
+    #[must_use]
+    pub fn join(copies: Copies<'_>, from: Option<Sequence>, seat: Option<(usize, Duration)>) -> Self {
+        let words = copies.words;
+        let now = words.cursor();
+        // Relaxed: the load of the cursor comes before it, and a later offset only makes the search longer.
+        let offset = words.offset.load(Ordering::Relaxed);
+        let next = from.map_or(now, |from| ((from - offset).min(now) - 1).max(0));
+        let Some((index, limit)) = seat else { return Self { next, seat: None } };
+        let held = &copies.seats[index];
+        let limit = limit.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX);
+        // Relaxed: the next store publishes it.
+        held.limit.store(limit, Ordering::Relaxed);
+        // Release: pairs with `Held::next`.
+        held.next.store(next.max(now - copies.slots), Ordering::Release);
+        // Release: pairs with `TapWriter::renew`.
+        words.joins.fetch_add(1, Ordering::Release);
+        // Pairs with the fence in `TapWords::wake`: see `TapWriter::renew`.
+        fence(Ordering::SeqCst);
+        // The tap may still overwrite the copies before this one. Acquire: pairs with `TapWriter::renew`.
+        let oldest = words.reach.load(Ordering::Acquire) - copies.slots;
+        let mut this = Self { next: next.max(oldest), seat: Some(index) };
+        this.hold(copies);
+        this
+    }
+
+    /// True while the tap waits for this observer.
+    #[must_use]
+    pub fn holds_back(&self, copies: Copies<'_>) -> bool {
+        self.seat.is_some_and(|seat| copies.seats[seat].next().is_some())
+    }
+
+    /// Gives up the seat.
+    pub fn leave(&mut self, copies: Copies<'_>) {
+        if let Some(seat) = self.seat.take() {
+            copies.seats[seat].free();
+        }
+    }
+
+    /// Copies the next event that is still there into `event`. Returns its sequence, and how many copies before
+    /// it were overwritten. Returns `None` if the observer has read all.
+    #[inline]
+    pub fn take(&mut self, copies: Copies<'_>, event: &mut [u64]) -> Option<(Sequence, u64)> {
+        let cursor = copies.words.cursor();
+        if self.next >= cursor {
+            return None;
+        }
+        let mut position = self.next.max(cursor - copies.slots);
+        loop {
+            if let Some(sequence) = read(copies, position, event) {
+                let missed = (position - self.next) as u64;
+                self.next = position + 1;
+                self.hold(copies);
+                return Some((sequence, missed));
+            }
+            // It was overwritten meanwhile, and the copies shortly after it are about to be.
+            hint::spin_loop();
+            let cursor = copies.words.cursor();
+            position = (position + 1).max(cursor - copies.slots / 2).min(cursor - 1);
+        }
+    }
+
+    /// Tells the tap what this observer has read, unless it was left behind.
+    #[inline]
+    fn hold(&mut self, copies: Copies<'_>) {
+        let Some(seat) = self.seat else { return };
+        let moved = |next| (next != FREE).then_some(self.next);
+        // Release: pairs with `Held::next`, after which the tap overwrites what was read.
+        if copies.seats[seat].next.fetch_update(Ordering::Release, Ordering::Relaxed, moved).is_err() {
+            self.seat = None;
+        }
+    }
+
+    /// Sleeps until there is a copy to read, `is_over` returns true, or the limit has passed. It may also
+    /// return earlier.
+    pub fn sleep(&self, copies: Copies<'_>, limit: Duration, is_over: &dyn Fn() -> bool) {
+        let words = copies.words;
+        let seen = words.moved.count();
+        // Relaxed: the load of the count, which acquires, orders it after the clearing by an earlier wake-up.
+        words.sleepers.swap(1, Ordering::Relaxed);
+        // Pairs with the fence in `TapWords::wake`.
+        fence(Ordering::SeqCst);
+        if words.cursor() <= self.next && !is_over() {
+            words.moved.sleep(seen, Some(limit));
+        }
+    }
+}
+
+/// Copies the event at a position below the cursor and returns its sequence, unless it is overwritten.
+#[inline]
+fn read(copies: Copies<'_>, position: i64, event: &mut [u64]) -> Option<Sequence> {
+    let slot = copies.slot(position, event.len());
+    // Relaxed: the cursor has published these words, and the stamp shows if they are newer.
+    let sequence = slot[1].load(Ordering::Relaxed) as Sequence;
+    for (to, from) in event.iter_mut().zip(&slot[Copies::HEAD..]) {
+        *to = from.load(Ordering::Relaxed);
+    }
+    // Pairs with the fence in `TapWriter::write`: if a word was of a later copy, the stamp has changed.
+    fence(Ordering::Acquire);
+    (slot[0].load(Ordering::Relaxed) == stamp(position)).then_some(sequence)
+}
