@@ -10,7 +10,7 @@ use trybuild::TestCases;
 #[test]
 fn refused_code_has_the_expected_errors() {
     let cases = TestCases::new();
-    for kind in ["access", "parse", "soundness", "topology", "types"] {
+    for kind in ["access", "parse", "processes", "soundness", "topology", "types"] {
         cases.compile_fail(format!("{kind}/*.rs"));
     }
     cases.compile_fail(if cfg!(feature = "async") { "tasks/*.rs" } else { "without_async/*.rs" });
