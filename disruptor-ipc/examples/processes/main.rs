@@ -4,12 +4,14 @@
 //! cargo run --release -p disruptor-ipc --example processes -- ping-pong
 //! cargo run --release -p disruptor-ipc --example processes -- throughput 20000000
 //! cargo run --release -p disruptor-ipc --example processes -- fan-out
+//! cargo run --release -p disruptor-ipc --example processes -- death
 //! ```
 //!
 //! The events have 64 bytes, the ring 4,096 slots, and every event is checked. The last line has the median
 //! and the percentiles 99 and 99.9 of a round trip in nanoseconds, or how many million events pass in a
-//! second.
+//! second. For `death` it has the median and the longest time until a kill is noticed, in milliseconds.
 
+mod death;
 mod own;
 mod race;
 
@@ -17,8 +19,15 @@ use std::env;
 
 use own::Own;
 
+fn usage() -> ! {
+    eprintln!(
+        "say what to measure: ping-pong, throughput, fan-out or death, and how often, as in `fan-out 1000000`"
+    );
+    std::process::exit(2);
+}
+
 fn main() {
-    if race::play(&[("own", &Own)]) {
+    if race::play(&[("own", &Own)]) || death::play() {
         return;
     }
     let mut given = env::args().skip(1);
@@ -26,13 +35,12 @@ fn main() {
     let usual = match shape.as_str() {
         "ping-pong" => 500_000,
         "throughput" | "fan-out" => 20_000_000,
-        _ => {
-            eprintln!("say what to measure: ping-pong, throughput or fan-out, and how many events");
-            std::process::exit(2);
-        }
+        "death" => 100,
+        _ => usage(),
     };
-    let events = given.next().map_or(usual, |events| events.parse().expect("a number of events"));
-    let figures: Vec<_> =
-        race::race("own", &Own, &shape, events).iter().map(|figure| format!("{figure:.0}")).collect();
-    println!("{}", figures.join(" "));
+    let count = given
+        .next()
+        .map_or(usual, |count| count.parse().ok().filter(|count| *count > 0).unwrap_or_else(|| usage()));
+    let figures = if shape == "death" { death::kills(count) } else { race::race("own", &Own, &shape, count) };
+    println!("{}", figures.iter().map(|figure| format!("{figure:.0}")).collect::<Vec<_>>().join(" "));
 }
