@@ -156,9 +156,11 @@ fn a_skipped_stage_passes_on_every_event() {
             }
         });
         let behind = model.reads::<After<0>, Blocking>(1, parks());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        for value in 1..=3 {
+            producer.publish(|event| event.set(value)).expect("it is open");
+        }
         drop(producer);
-        assert_eq!(read(behind), [1]);
+        assert_eq!(read(behind), [1, 2, 3]);
         skips.join().expect("no panic");
         model.ends_well();
     });
