@@ -65,6 +65,10 @@ where
             }
         }
         polls = next_poll(polls);
+        if B::FIRST {
+            // The slot's cache line then comes together with that of the cursor, not after it.
+            prefetch_to_read(memory.slot(next as usize).cast());
+        }
         let word = barrier.poll(memory, next, most);
         if progress::plainly_beyond(word, next) {
             // The event's cache line is in the writer's cache. It comes while the stage prepares the batch.
