@@ -23,7 +23,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[doc(hidden)]
     #[must_use]
     pub fn rests(&self) -> Rests {
-        let source = if B::FIRST && M::Head::MULTI_PRODUCER { Source::STAMPS } else { Source::WORD };
+        let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
         // A thread that only polls handles events one call at a time, so it gains less from each rest.
         let source = source.with_gain(1.1);
         Rests { pause: AdaptivePause::new(&self.wait, source), source }

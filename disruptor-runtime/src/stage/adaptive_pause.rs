@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use crate::Sequence;
 use crate::counters::Counters;
+use crate::prefetch::LINE;
 use crate::sync::{Stopwatch, spin_for, thread};
 use crate::wait::Wait;
 
@@ -27,8 +28,7 @@ pub(crate) struct Source {
     least: i64,
     /// Only batches that the stage's first poll finds count.
     at_once: bool,
-    /// Events per second. In a thinner stream, cache lines hold up nobody. With large events they might, but
-    /// a rest would then cost more than it gains.
+    /// Events per second. In a thinner stream, cache lines hold up nobody.
     dense: f64,
     /// How much faster rests must make the stream.
     gain: f64,
@@ -37,11 +37,24 @@ pub(crate) struct Source {
 impl Source {
     /// A cursor or progress word. Its writer goes on while the line is on its way, so several events come at
     /// a time.
-    pub(crate) const WORD: Self = Self { least: 4, at_once: true, dense: 20e6, gain: 1.5 };
+    const WORD: Self = Self { least: 4, at_once: true, dense: 20e6, gain: 1.5 };
+    /// The same with events of half a cache line or more. Nearly each one moves a line, so threads that run
+    /// in step on distant cores reach only some 10 M events/s.
+    const WORD_WITH_LARGE_EVENTS: Self = Self { dense: 5e6, ..Self::WORD };
     /// The stamps of several producers. A producer among others waits until all see its last event, and so
     /// waits for the stage's cache lines at each event. Even a single producer then reaches only 2 to 10 M
     /// events/s, one by one.
-    pub(crate) const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
+    const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
+
+    /// Returns the source of a stage with events of this type, which polls stamps or a word.
+    #[inline(always)]
+    pub(crate) const fn of<E>(polls_stamps: bool) -> Self {
+        match (polls_stamps, size_of::<E>() >= LINE / 2) {
+            (true, _) => Self::STAMPS,
+            (false, true) => Self::WORD_WITH_LARGE_EVENTS,
+            (false, false) => Self::WORD,
+        }
+    }
 }
 
 /// With batches from this size on, stage and writer don't run in step.
@@ -288,6 +301,18 @@ mod tests {
     fn trials_do_not_run_in_a_thin_stream() {
         let mut trials = Trials::new(Source::WORD);
         assert_eq!(part_with_rests(&mut trials, 19.0, 200.0, Duration::from_millis(50)), 0.0);
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "millions of turns, and nothing unsafe")]
+    fn trials_run_in_a_thinner_stream_if_events_are_large() {
+        let rests =
+            |source, rate| part_with_rests(&mut Trials::new(source), rate, 30.0, Duration::from_millis(50));
+        assert!(rests(Source::of::<[u8; 32]>(false), 12.0) > 0.9);
+        assert_eq!(
+            (rests(Source::of::<[u8; 32]>(false), 4.0), rests(Source::of::<[u8; 31]>(false), 12.0)),
+            (0.0, 0.0)
+        );
     }
 
     #[test]

@@ -149,7 +149,7 @@ where
     let most =
         stage.options.batch.unwrap_or(if atomic_batches { memory.ring() } else { default_batch(memory) });
     let words = memory.stage(at.word);
-    let source = if B::FIRST && M::Head::MULTI_PRODUCER { Source::STAMPS } else { Source::WORD };
+    let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
     let mut pause = AdaptivePause::new(&stage.wait, source);
     let may_withhold = stage.may_withhold(memory, at.word);
     // Whether later stages may learn of a gap from this stage first.

@@ -139,10 +139,10 @@ pub trait Wait: Send + 'static {
     ///
     /// A stage that handles events about as fast as they come polls after every few of them. Each poll takes
     /// the cache line of the polled word away from its writer, so both threads run in step, at the pace of
-    /// that line. In a stream of more than 20 M events/s, a stage therefore tries whether the stream gets
-    /// faster if it rests for 2 µs after small batches: those of 4 to 511 events that its first poll found
-    /// and that left no events waiting. It keeps resting while the stream is at least 1.5 times as fast that
-    /// way.
+    /// that line. In a stream of more than 20 M events/s, or 5 M with events of 32 bytes or more, a stage
+    /// therefore tries whether the stream gets faster if it rests for 2 µs after small batches: those of 4 to
+    /// 511 events that its first poll found and that left no events waiting. It keeps resting while the
+    /// stream is at least 1.5 times as fast that way.
     ///
     /// Several producers wait for the stage's cache lines at each event. A stage that reads directly from
     /// them tries rests from 1 M events/s on, and after any batch of up to 511 events.
