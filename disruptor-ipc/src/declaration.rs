@@ -23,8 +23,8 @@ pub(crate) fn declaration<E: Shareable>(topology: &Topology, layout: &Layout) ->
     lines.join("\n")
 }
 
-/// Returns the first lines of two declarations that differ. If an event or a field has the same type and another
-/// layout, these are the lines of the field in it that is the cause.
+/// Returns the first lines of two declarations that differ. If an event or a field has the same type and
+/// another layout, these are the lines of the field in it that is the cause.
 pub(crate) fn difference(there: &str, here: &str) -> Option<(String, String)> {
     let lines = |text| str::lines(text).chain(["nothing more"]);
     let mut lines = lines(there).zip(lines(here)).skip_while(|(there, here)| there == here);

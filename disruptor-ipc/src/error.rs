@@ -41,8 +41,8 @@ pub enum Error {
     /// The ring was made by a process with another declaration.
     #[error(
         "ring `{ring}` was made with another declaration: there `{there}`, here `{here}`; build all \
-         processes from the same source, and end those of the old build; `Options::discard` or `disruptor ring \
-         clean` gives up the events that they leave"
+         processes from the same source, and end those of the old build; `Options::discard` or \
+         `disruptor ring clean` gives up the events that they leave"
     )]
     Differs {
         /// The ring's name.
@@ -143,8 +143,8 @@ pub enum Error {
     },
     /// The file belongs to another user.
     #[error(
-        "{} belongs to the user with id {user}: run as that user, choose another name or folder, or trust that \
-         user with `Options::trust_user`",
+        "{} belongs to the user with id {user}: run as that user, choose another name or folder, or trust \
+         that user with `Options::trust_user`",
         .file.display()
     )]
     OtherUser {

@@ -127,8 +127,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The format of new files. Raise it whenever their layout, that of the runtime's words, or the meaning of
-    /// their locks changes. `docs/processes.md` lists the versions.
+    /// The format of new files. Raise it whenever their layout, that of the runtime's words, or the meaning
+    /// of their locks changes. `docs/processes.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
             Self::Ring => 2,
@@ -244,7 +244,8 @@ impl Front {
         self.header().version == self.kind().version()
     }
 
-    /// True if this version of the crate can use the memory after the front. Taps of version 1 have other slots.
+    /// True if this version of the crate can use the memory after the front. Taps of version 1 have other
+    /// slots.
     pub(crate) fn is_usable(&self) -> bool {
         self.kind() == Kind::Ring || self.header().version > 1
     }

@@ -98,8 +98,8 @@ impl Options {
         self
     }
 
-    /// Also uses a ring or tap whose file belongs to the user with this id, and not only one of this process's
-    /// user or of root. That user can then make this process do anything.
+    /// Also uses a ring or tap whose file belongs to the user with this id, and not only one of this
+    /// process's user or of root. That user can then make this process do anything.
     pub fn trust_user(mut self, id: u32) -> Self {
         self.users.push(id);
         self

@@ -12,8 +12,8 @@ use crate::options::Options;
 
 /// Starts a declared pipeline whose stages run in several processes.
 ///
-/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Waits, shards, fused
-/// stages, error policies and `Running` work as in one process.
+/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Waits, shards,
+/// fused stages, error policies and `Running` work as in one process.
 pub trait Processes: Sized {
     /// The type of the events.
     // The methods require `Shareable`, not the trait: only then does rustc show that trait's advice.

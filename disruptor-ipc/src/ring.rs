@@ -138,7 +138,8 @@ impl Ring {
         self.wait_for_owners(limit, |word, _| required.contains(&self.segment.stage(word).0))
     }
 
-    /// Waits until each required stage has a living process. `is_required` gets a progress word and its owner.
+    /// Waits until each required stage has a living process. `is_required` gets a progress word and its
+    /// owner.
     fn wait_for_owners(
         &self,
         limit: Duration,
@@ -178,8 +179,8 @@ impl Ring {
         stages.into_iter().find(|stage| stage.backlog > 0).map(|stage| (stage.stage, stage.backlog))
     }
 
-    /// True if the stream has ended without events for the stages that never came, and no process is left that
-    /// could wait for them.
+    /// True if the stream has ended without events for the stages that never came, and no process is left
+    /// that could wait for them.
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()

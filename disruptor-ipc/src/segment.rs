@@ -120,7 +120,8 @@ impl Segment {
     }
 
     /// Does the same for a process that uses the events. It refuses the file of a user that it doesn't trust:
-    /// anybody can put a file into `/dev/shm`, and whoever writes to a ring controls the processes that use it.
+    /// anybody can put a file into `/dev/shm`, and a writer of the ring controls the processes that use
+    /// it.
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
         let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
@@ -179,8 +180,8 @@ impl Segment {
 
     /// Takes away the ring's name, if it still refers to this file. Processes that have the ring keep it.
     pub(crate) fn unlink(&self) {
-        // With this lock, nobody changes the name between the two steps. Without it the name stays, and the next
-        // `create` tries again.
+        // With this lock, nobody changes the name between the two steps. Without it the name stays, and the
+        // next `create` tries again.
         self.exclusively(NAME, || {
             if self.has_name() {
                 // If it is gone already, that is as good.
@@ -190,8 +191,8 @@ impl Segment {
         });
     }
 
-    /// Calls `work` while no other thread of any process has the lock of this byte. Returns `None` if a process
-    /// keeps it, as one does that is stopped there.
+    /// Calls `work` while no other thread of any process has the lock of this byte. Returns `None` if a
+    /// process keeps it, as one does that is stopped there.
     fn exclusively<T>(&self, byte: usize, work: impl FnOnce() -> T) -> Option<T> {
         // The threads of a process share the file's locks.
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
@@ -207,8 +208,8 @@ impl Segment {
         Some(done)
     }
 
-    /// Writes down a failure, unless there is one, and tells the other processes. `died` is the process that has
-    /// died, or 0.
+    /// Writes down a failure, unless there is one, and tells the other processes. `died` is the process that
+    /// has died, or 0.
     fn fail(&self, failure: &FailureText, died: u32) {
         // SAFETY: every caller has this lock.
         if self.exclusively(FAILURE, || unsafe { self.front.fail(failure, died) }) == Some(true) {

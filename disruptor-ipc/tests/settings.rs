@@ -61,9 +61,23 @@ fn chosen_cores_differ_between_processes() {
 fn process_whose_waits_or_threads_differ_is_refused() {
     disruptor! { struct Yields; event: u64; ring: 8; wait: Yielding; < first -> second > }
     disruptor! { struct Spins; event: u64; ring: 8; wait: SpinHint; < first -> second > }
-    disruptor! { struct Blocks; event: u64; ring: 8; wait: Yielding; second { wait: Blocking }; < first -> second > }
+    disruptor! {
+        struct Blocks;
+        event: u64;
+        ring: 8;
+        wait: Yielding;
+        second { wait: Blocking };
+        < first -> second >
+    }
     disruptor! { struct Fuses; event: u64; ring: 8; wait: Yielding; < first + second > }
-    disruptor! { struct Waits; event: u64; ring: 8; wait: Yielding; producer_wait: Blocking; < first -> second > }
+    disruptor! {
+        struct Waits;
+        event: u64;
+        ring: 8;
+        wait: Yielding;
+        producer_wait: Blocking;
+        < first -> second >
+    }
     let folder = folder();
     let options = Options::new("pair").folder(folder.path());
     let creator = Yields { first: Elsewhere, second: Elsewhere }.pipeline();
@@ -99,7 +113,13 @@ fn take(sum: &AtomicU64, number: &mut u64) {
 #[test]
 fn clear_runs_with_the_stage_whose_thread_it_shares() {
     static CLEARED: AtomicU64 = AtomicU64::new(0);
-    disruptor! { struct Line; event: u64; ring: 8; clear: |number| take(&CLEARED, number); < first -> second > }
+    disruptor! {
+        struct Line;
+        event: u64;
+        ring: 8;
+        clear: |number| take(&CLEARED, number);
+        < first -> second >
+    }
     within("clear on a shared thread", || {
         let folder = folder();
         let options = Options::new("line").folder(folder.path());

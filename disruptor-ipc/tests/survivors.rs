@@ -234,8 +234,8 @@ impl Run {
         self.lives.iter().any(|life| !life.numbers("failed").is_empty())
     }
 
-    /// Sequences only rise. Each life of `book` gets events in order, from at most a ring before the place of the
-    /// last life. Only the policy may keep it from getting all.
+    /// Sequences only rise. Each life of `book` gets events in order, from at most a ring before the place of
+    /// the last life. Only the policy may keep it from getting all.
     fn check_events(&self) {
         let published: Vec<_> = self.of(PRODUCER).flat_map(|life| life.numbers("published")).collect();
         assert!(published.is_sorted_by(|one, next| one < next), "{self}");

@@ -13,7 +13,7 @@
 //! | `poller` | stages that a thread of the user drives |
 //! | `pipeline`, `placement`, `stack`, `type_tokens` | from a declaration to threads on cores |
 //! | `running`, `monitor`, `control`, `stage_list` | watching and ending a running pipeline |
-//! | `processes`, `segment`, `member`, `notes`, `tap` | what `disruptor-ipc` needs to run stages in several processes |
+//! | `processes`, `segment`, `member`, `notes`, `tap` | what `disruptor-ipc` needs for several processes |
 //! | `error`, `failure`, `fatal`, `panics`, `self_publish` | errors, and what a pipeline does about them |
 //! | `counters`, `snapshot`, `metrics`, `reports`, `run_plan`, `text_table` | what users can observe |
 //! | [`dynamic`] | pipelines that are built at run time |

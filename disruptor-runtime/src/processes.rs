@@ -16,8 +16,8 @@ pub use crate::sync::Futex;
 use crate::sync::{AtomicI64, Ordering};
 pub use crate::tap::{Copies, Held, TapReader, TapWords, TapWriter};
 
-/// Returns true if memory with this layout has room for the words of this number of stages, as this version of
-/// the crate lays them out. Check that before you read a file that any program may have written.
+/// Returns true if memory with this layout has room for the words of this number of stages, as this version
+/// of the crate lays them out. Check that before you read a file that any program may have written.
 #[must_use]
 pub fn has_stages(layout: &Layout, words: usize) -> bool {
     let end = words.checked_mul(size_of::<StageWords>()).and_then(|bytes| bytes.checked_add(layout.stages));
@@ -45,8 +45,8 @@ pub unsafe fn stage(shared: *const u8, layout: &Layout, word: usize) -> (Sequenc
 /// nobody.
 ///
 /// # Safety
-/// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and so many
-/// words, made by this version of this crate. No process has a producer, or calls this at the same time.
+/// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and so
+/// many words, made by this version of this crate. No process has a producer, or calls this at the same time.
 pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words: usize) {
     // SAFETY: the memory begins with the producers' words, which are atomics.
     let head = unsafe { &*shared.cast::<P>() };

@@ -283,7 +283,8 @@ impl<H> Drop for Running<H> {
         if !self.overdue && !self.is_own_thread() {
             while !self.memory.control().wait_for_end(Some(LOOK_FOR_PROCESSES)).is_empty() {
                 if self.memory.segment().is_some_and(|segment| segment.waits_for_nobody()) {
-                    // A join would wait until the stage has a process again, or until somebody lets its process go on.
+                    // A join would wait until the stage has a process again, or until somebody lets its
+                    // process go on.
                     return;
                 }
             }

@@ -1,7 +1,8 @@
 //! The ring through which a tap passes copies of events to observers in other processes.
 //!
-//! A slot consists of atomic words: a stamp, the event's sequence, and the event. An observer sees by the stamp
-//! if a copy was overwritten while it read. So the tap can leave any observer behind, even a stopped one.
+//! A slot consists of atomic words: a stamp, the event's sequence, and the event. An observer sees by the
+//! stamp if a copy was overwritten while it read. So the tap can leave any observer behind, even a stopped
+//! one.
 //!
 //! Positions count the copies from 0, without gaps. They differ from sequences behind a filter and after a
 //! restart.
@@ -43,8 +44,8 @@ impl TapWords {
     /// Wakes the observers that sleep. Call this after a store that they wait for.
     #[inline]
     pub fn wake(&self) {
-        // Pairs with the fence in `TapReader::sleep`: this sees the flag, or the observer sees the store. Also
-        // pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
+        // Pairs with the fence in `TapReader::sleep`: this sees the flag, or the observer sees the store.
+        // Also pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
             // Relaxed: the rise of the count, which follows, publishes it.
@@ -192,7 +193,8 @@ impl TapWriter {
         self.next += 1;
         let slot = copies.slot(position, event.len());
         slot[0].store(stamp(position) - 1, Ordering::Relaxed);
-        // Pairs with the fence in `read`: an observer that has read one of the new words sees the stamp above.
+        // Pairs with the fence in `read`: an observer that has read one of the new words sees the stamp
+        // above.
         fence(Ordering::Release);
         slot[1].store(sequence as u64, Ordering::Relaxed);
         for (to, from) in slot[Copies::HEAD..].iter().zip(event) {
@@ -216,8 +218,8 @@ pub struct TapReader {
 }
 
 impl TapReader {
-    /// Joins with the next copy, or at the latest with the copy before the sequence `from`. That one shows that
-    /// nothing in between was missed.
+    /// Joins with the next copy, or at the latest with the copy before the sequence `from`. That one shows
+    /// that nothing in between was missed.
     ///
     /// With the index of a seat that no other observer has, and a limit, it holds back the tap.
     #[must_use]
@@ -258,8 +260,8 @@ impl TapReader {
         }
     }
 
-    /// Copies the next event that is still there into `event`. Returns its sequence, and how many copies before
-    /// it were overwritten. Returns `None` if the observer has read all.
+    /// Copies the next event that is still there into `event`. Returns its sequence, and how many copies
+    /// before it were overwritten. Returns `None` if the observer has read all.
     #[inline]
     pub fn take(&mut self, copies: Copies<'_>, event: &mut [u64]) -> Option<(Sequence, u64)> {
         let cursor = copies.words.cursor();

@@ -156,8 +156,8 @@ impl<E: Shareable> Observer<E> {
         loop {
             let words = &mut self.event[..Memory::<E>::WORDS];
             let (sequence, missed) = self.reader.take(self.memory.copies(), words)?;
-            // SAFETY: these are the bytes of one event, whose layout `open` has compared. It has no pointer and no
-            // destructor, so a copy is an event, too.
+            // SAFETY: these are the bytes of one event, whose layout `open` has compared. It has no pointer
+            // and no destructor, so a copy is an event, too.
             let event = unsafe { words.as_ptr().cast::<E>().read_unaligned() };
             if let Some(seen) = self.wanted(Observed { sequence, missed, event }) {
                 return Some(seen);
@@ -177,7 +177,8 @@ impl<E: Shareable> Observer<E> {
         Some(seen)
     }
 
-    /// Returns why no more events come, if that is so. Looks only now and then whether the tap's process lives.
+    /// Returns why no more events come, if that is so. Looks only now and then whether the tap's process
+    /// lives.
     fn end(&mut self, now: Instant) -> Option<Error> {
         let (mut has_died, mut has_left) = (false, false);
         if now.duration_since(self.looked) >= PERIOD {

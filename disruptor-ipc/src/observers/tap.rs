@@ -76,8 +76,8 @@ impl<E: Shareable> Tap<E> {
         Ok(Self { segment, memory, writer: TapWriter::default(), event: vec![0; Memory::<E>::WORDS].into() })
     }
 
-    /// Waits until no observer needs the slot of the next copy. Leaves behind those that have died, or that hold
-    /// back the pipeline for too long.
+    /// Waits until no observer needs the slot of the next copy. Leaves behind those that have died, or that
+    /// hold back the pipeline for too long.
     #[cold]
     fn make_room(&mut self) {
         let (begun, mut pause) = (Instant::now(), Duration::ZERO);

@@ -284,7 +284,8 @@ fn check_names(topology: &Topology, options: &Options) -> Result<(), Error> {
     }
 }
 
-/// Refuses to skip a stage that writes: others would get what it had half written, and values of earlier laps.
+/// Refuses to skip a stage that writes: others would get what it had half written, and values of earlier
+/// laps.
 fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
     for stage in topology.stages.iter().filter(|stage| options.on_death_of(stage.name) == OnDeath::Skip) {
         if let Some(access) = stage.access.iter().find(|access| access.starts_with("&mut ")) {

@@ -1,7 +1,8 @@
 //! Which process has which part of a ring, and whether it lives.
 //!
-//! A process gets a seat by locking its byte alone. If it then runs the part, it changes that to a shared lock,
-//! which keeps others out just as well. So a process that only deals with a death doesn't look like the owner.
+//! A process gets a seat by locking its byte alone. If it then runs the part, it changes that to a shared
+//! lock, which keeps others out just as well. So a process that only deals with a death doesn't look like the
+//! owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -116,8 +117,8 @@ impl Segment {
         is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()
     }
 
-    /// Returns what happens now that the process of this seat has died. If that death has ended the pipeline, no
-    /// other stage of the same process waits for a restart.
+    /// Returns what happens now that the process of this seat has died. If that death has ended the pipeline,
+    /// no other stage of the same process waits for a restart.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
         // Relaxed: the caller has loaded the seat's state, which acquires.
         let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);
@@ -131,8 +132,8 @@ impl Segment {
         }
     }
 
-    /// Takes away the ring's name, unless a process has a seat. No process can take one before this segment is
-    /// dropped.
+    /// Takes away the ring's name, unless a process has a seat. No process can take one before this segment
+    /// is dropped.
     pub(crate) fn unlink_if_unused(&self) -> Result<(), Error> {
         let begun = Instant::now();
         for seat in 0..self.front.seats().len() {

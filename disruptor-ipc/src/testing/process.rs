@@ -112,8 +112,8 @@ impl Part {
         &self.0.name
     }
 
-    /// Reports that a handler has this event, with what the trace shall say about it. In ordered runs it waits
-    /// until a step lets the handler go on. Call it first in the handler.
+    /// Reports that a handler has this event, with what the trace shall say about it. In ordered runs it
+    /// waits until a step lets the handler go on. Call it first in the handler.
     pub fn handle(&self, sequence: Sequence, said: impl Display) {
         if !self.0.is_free {
             let mut state = self.state();

@@ -140,8 +140,8 @@ fn a_stage_omits_what_dead_producers_have_not_published() {
     });
 }
 
-/// The process of the first stage has died. A thread of another one passes the events on, and wakes the second
-/// stage.
+/// The process of the first stage has died. A thread of another one passes the events on, and wakes the
+/// second stage.
 #[test]
 fn a_skipped_stage_passes_on_every_event() {
     check(2, || {

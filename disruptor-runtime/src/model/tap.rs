@@ -1,7 +1,7 @@
 //! Taps and observers: no copy is torn, none is missed without notice, and no wake-up is lost.
 //!
-//! Bounds: one observer, two slots, and at most four copies of one word. The tap never loses patience, and its
-//! process doesn't die; tests with real processes cover both.
+//! Bounds: one observer, two slots, and at most four copies of one word. The tap never loses patience, and
+//! its process doesn't die; tests with real processes cover both.
 
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ impl Tap {
         self.words.wake();
     }
 
-    /// Reads up to the event before `end`, and sleeps while there is none. Returns the sequence of each event,
-    /// and how many were missed before it.
+    /// Reads up to the event before `end`, and sleeps while there is none. Returns the sequence of each
+    /// event, and how many were missed before it.
     fn read(&self, mut reader: TapReader, end: Sequence) -> Vec<(Sequence, u64)> {
         let (mut seen, mut event) = (Vec::new(), [0]);
         while seen.last().is_none_or(|(sequence, _)| sequence + 1 < end) {

@@ -266,7 +266,8 @@ fn share_cores(
 ) -> Result<bool, SpawnError> {
     match cores {
         Cores::Auto => {
-            // The choice depends on the calling thread's core, so the process that makes the ring chooses for all.
+            // The choice depends on the calling thread's core, so the process that makes the ring chooses for
+            // all.
             let notes = Notes::of(memory);
             let noted: Option<Vec<_>> = tasks.iter().map(|task| notes.core(task.words[0])).collect();
             match noted {
@@ -339,8 +340,8 @@ impl<'a> Task<'a> {
     /// placed.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
-        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process has their
-        // locks, which that one has released afterwards.
+        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process has
+        // their locks, which that one has released afterwards.
         let has_ended = memory.segment().is_some()
             && words.iter().all(|word| memory.words(*word).word.load(Ordering::Relaxed) & END != 0);
         move || {

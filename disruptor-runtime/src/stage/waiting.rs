@@ -17,8 +17,8 @@ use crate::wait::{self, Idle, Wait, next_poll};
 /// an external close. The others are short, so that the stage sees new events as soon as possible.
 const FULL_POLL_INTERVAL: u32 = 4;
 
-/// The short polls with which a wait begins. Most waits in a stream end during them. Models have none: after a
-/// thread has yielded, loom no longer shows it the old values that a real full poll can still see.
+/// The short polls with which a wait begins. Most waits in a stream end during them. Models have none: after
+/// a thread has yielded, loom no longer shows it the old values that a real full poll can still see.
 const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_INTERVAL - 1 };
 
 /// Waits until there are events from `next` on, or until there will be none, and returns the word that says
