@@ -120,8 +120,7 @@ impl Segment {
     }
 
     /// Does the same for a process that uses the events. It refuses the file of a user that it doesn't trust:
-    /// anybody can put a file into `/dev/shm`, and a writer of the ring controls the processes that use
-    /// it.
+    /// anybody can put a file into `/dev/shm`, and a ring's writer controls the processes that use it.
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
         let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();

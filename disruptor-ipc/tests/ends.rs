@@ -5,9 +5,10 @@ mod common;
 
 use std::sync::mpsc;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use common::{LIMIT, Other, folder, options, played};
-use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring};
+use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Sequence, disruptor};
 use progress::within;
 
@@ -94,5 +95,31 @@ fn failed_stage_does_not_run_again() {
             assert_eq!(failure.expect_err("a stage has failed").sequence(), 1);
         }
         assert_eq!(ring.snapshot().stages[1].cursor, cursor);
+    });
+}
+
+/// The test looks at the owner all the time, also while a survivor takes the seat and notes the death.
+#[test]
+fn dead_process_never_looks_alive_again() {
+    within("looks at a death", || {
+        let folder = folder();
+        let options = Options::new("line").folder(folder.path());
+        let line = Line { first: Elsewhere, second: Elsewhere }.pipeline();
+        let _started = line.create(&options).expect("it is free");
+        let ring = Ring::open(&options).expect("it is there");
+        let status = || ring.owners()[1].status;
+        for _ in 0..10 {
+            let mut both = Other::start("both", folder.path());
+            assert_eq!(both.line(), "ready");
+            both.kill();
+            while status() != Status::Dead {
+                thread::yield_now();
+            }
+            // Longer than the time between two looks of the survivor.
+            let begun = Instant::now();
+            while begun.elapsed() < Duration::from_millis(120) {
+                assert_eq!(status(), Status::Dead);
+            }
+        }
     });
 }

@@ -152,13 +152,14 @@ impl Segment {
 
     /// Returns the process that has a seat, or had it last.
     pub(crate) fn owner(&self, seat: usize) -> Owner {
-        let words = self.seat(seat);
+        // The state comes second: another process may note the death during the look at the lock.
+        let (is_dead, words) = (self.is_dead(seat), self.seat(seat));
         let (state, pid) = (words.state(), words.pid.load(Ordering::Relaxed));
         let status = match state {
             SeatState::Absent => Status::Absent,
             SeatState::Left => Status::Left,
             SeatState::Dead => Status::Dead,
-            _ if self.is_dead(seat) => Status::Dead,
+            _ if is_dead => Status::Dead,
             SeatState::Skipped => Status::Skipped,
             SeatState::Taken if is_stopped(pid) => Status::Stopped,
             SeatState::Taken => Status::Alive,
