@@ -2,7 +2,7 @@
 //! scenarios, in ordered steps, and at random while events flow.
 #![cfg(target_os = "linux")]
 
-use std::env;
+use std::{env, fs};
 
 use disruptor_ipc::Shareable;
 use disruptor_ipc::testing::{
@@ -99,6 +99,19 @@ fn replay_names_the_kind_of_each_difference() {
     assert!(matches!(content, Difference::Content { at: 1, .. }), "{content}");
     let other = trades().run(&Scenario::LateAttach.schedule(&trades())).expect("it survives");
     assert!(matches!(trace.compare(&other), Err(Difference::Run { .. })));
+}
+
+#[test]
+fn trace_is_read_after_an_editor_has_saved_it() {
+    let trace = Trace { schedule: trades().ordered(1), slots: 64, entries: Vec::new() };
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    trace.write(&file).expect("it is written");
+    let text = format!("\u{feff}{}", fs::read_to_string(&file).expect("text").replace('\n', "\r\n"));
+    fs::write(&file, &text).expect("it is written");
+    assert_eq!(Trace::read(&file).expect("it is read"), trace);
+    fs::write(&file, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).expect("it is written");
+    let said = Trace::read(&file).expect_err("it is UTF-16").to_string();
+    assert!(said.starts_with(&*file.path().to_string_lossy()) && said.contains("UTF-8"), "{said}");
 }
 
 #[test]

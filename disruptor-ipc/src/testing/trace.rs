@@ -188,9 +188,15 @@ impl Trace {
     /// Reads a trace from a file.
     ///
     /// # Errors
-    /// The system's error, or one with the place in the file that is no trace.
+    /// The system's error, or one with the place in the file that is no trace. Both name the file.
     pub fn read(file: impl AsRef<Path>) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&fs::read(file)?)?)
+        let file = file.as_ref();
+        // An editor may have added a byte order mark.
+        let read = fs::read_to_string(file)
+            .and_then(|text| Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?));
+        read.map_err(|error| {
+            io::Error::new(error.kind(), format!("{} is no trace as JSON in UTF-8: {error}", file.display()))
+        })
     }
 
     /// Returns the entries of each ring that the run has used up. [`Step::Finish`] ends a ring.
