@@ -25,15 +25,17 @@ fn run(folder: &Path, arguments: &[&str]) -> String {
 #[test]
 fn ring_is_listed_while_it_is_used_and_removed_afterwards() {
     let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
-    let pipeline = disruptor! { event: u64; risk = Elsewhere; < risk > };
+    let pipeline = disruptor! { event: u64; ring: 1; overflow: drop_newest; risk = Elsewhere; < risk > };
     let options = Options::new("orders").folder(folder.path());
     let (mut producer, running) = pipeline.create(options).expect("it is free");
     producer.publish(|event| *event = 7).expect("it is open");
+    assert!(producer.offer(|event| *event = 8).expect("it is open").is_dropped());
     let pid = std::process::id().to_string();
     let listed = run(folder.path(), &["ls"]);
     assert!(listed.contains("orders") && listed.contains("running") && listed.contains(&pid), "{listed}");
     let inspected = run(folder.path(), &["inspect", "orders"]);
     assert!(inspected.contains("producer") && inspected.contains("no process yet"), "{inspected}");
+    assert!(inspected.contains("1 event dropped"), "{inspected}");
     assert_eq!(run(folder.path(), &["clean"]), "orders: in use\n");
     // The stage has no process, so the drop doesn't wait for it.
     drop((producer, running));

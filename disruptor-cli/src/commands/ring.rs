@@ -143,6 +143,7 @@ impl Ring {
                 "name": name,
                 "state": snapshot.as_ref().map(|snapshot| snapshot.state.to_string()),
                 "slots": snapshot.as_ref().map(|snapshot| snapshot.ring),
+                "dropped": snapshot.as_ref().map(|snapshot| snapshot.dropped),
                 "failure": failure,
                 "declaration": ring.as_ref().map(|ring| ring.declaration().lines().collect::<Vec<_>>()),
                 "parts": rows,
@@ -152,7 +153,8 @@ impl Ring {
         let fields = ["part", "process", "status", "cursor", "backlog", "events", "faults", "ended"];
         show(format, &json!(rows), &fields)?;
         if let Some(snapshot) = &snapshot {
-            anstream::println!("\n{}: {}, {} slots", name, snapshot.state, snapshot.ring);
+            let Snapshot { state, ring, dropped, .. } = snapshot;
+            anstream::println!("\n{name}: {state}, {ring} slots, {} dropped", count(*dropped, "event"));
         }
         if let Some(failure) = &failure {
             anstream::println!("failure: {failure}");
