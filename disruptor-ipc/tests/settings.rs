@@ -5,6 +5,8 @@
 mod common;
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
 
 use common::folder;
 use disruptor_ipc::{Elsewhere, Error, Options, Processes, Ring, Status};
@@ -202,5 +204,27 @@ fn policies_for_errors_work_in_the_process_of_their_stage() {
         assert_eq!(Vec::from_iter(seen), [0, 1, 3, 4]);
         let faults = monitor.snapshot().stages.into_iter().map(|stage| stage.counters.faults);
         assert_eq!(Vec::from_iter(faults), [1, 1, 1, 0]);
+    });
+}
+
+#[test]
+fn blocked_stage_stays_asleep_until_the_other_end_publishes() {
+    disruptor! { struct Blocks; event: u64; ring: 8; wait: Blocking; < read > }
+    within("a blocked stage", || {
+        let folder = folder();
+        let options = Options::new("blocks").folder(folder.path());
+        let (mut producer, running) =
+            Blocks { read: Elsewhere }.pipeline().create(&options).expect("it is free");
+        let _other = Blocks { read: work }.pipeline().attach(&options).expect("it attaches");
+        let counters = || running.monitor().snapshot().stages.remove(0).counters;
+        while counters().parks == 0 {
+            thread::yield_now();
+        }
+        thread::sleep(Duration::from_millis(250));
+        assert_eq!(counters().parks, 1, "it has not woken up to poll");
+        producer.publish(|_| {}).expect("it is open");
+        while counters().events == 0 {
+            thread::yield_now();
+        }
     });
 }
