@@ -1,6 +1,6 @@
 //! A log pipeline that drops lines when its ring is full, and whose reports of that go to the same log.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -24,11 +24,22 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         };
         let (mut producer, running) = pipeline.overflow(Overflow::DropNewest).spawn().expect("it starts");
         let monitor = running.monitor();
-        log_by(move |line| _ = producer.offer(|event| line.clone_into(event)));
+        let is_open = Arc::new(OnceLock::new());
+        let has_opened = Arc::clone(&is_open);
+        log_by(move |line| {
+            // A report comes when the ring is full, and each one that is dropped doubles the time to the
+            // next. So reports wait for room once the stage runs.
+            if has_opened.get().is_some() && line.contains("dropped=") {
+                _ = producer.publish(|event| line.clone_into(event));
+            } else {
+                _ = producer.offer(|event| line.clone_into(event));
+            }
+        });
         (0..1_000).for_each(|number| tracing::info!(number, "a line"));
         assert!(monitor.dropped() >= 992, "the subscriber's lock is free again after each line");
 
         drop(open);
+        is_open.set(()).expect("it opens once");
         let reports =
             || written.lock().expect("not poisoned").iter().filter(|line| line.contains("dropped=")).count();
         // Earlier reports may have been dropped, too.
