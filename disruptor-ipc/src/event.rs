@@ -48,7 +48,7 @@ use std::ptr;
 /// everything that processes must agree on. `is_valid` returns true only if the bytes are a value.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between processes",
-    label = "not known to be free of pointers, with a layout that other processes can check",
+    label = "this may have a pointer, or a layout that other processes cannot check",
     note = "use `Text<32>` for text, `Bytes<256>` for bytes, and arrays for lists; derive `Shareable` for \
             structs and enums of your own, also in place of tuples and `Option`"
 )]

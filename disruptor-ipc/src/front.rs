@@ -53,6 +53,7 @@ struct Failure {
     text: UnsafeCell<Written>,
 }
 
+/// Marks a complete failure. Rings of version 1 may also have 1 there, for one that is half written.
 const WRITTEN: u32 = 2;
 
 #[repr(C)]

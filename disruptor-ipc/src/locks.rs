@@ -1,4 +1,5 @@
-//! Locks on single bytes of a ring's file. Each says that a process lives and has a part of the ring.
+//! Locks on single bytes of a ring's file. They show which process has a part of the ring, and guard the
+//! ring's name and its failure.
 //!
 //! They belong to the open file (`F_OFD_SETLK`, see `fcntl(2)`), so the system releases them when the process
 //! ends in any way, also while it is a zombie. A process that is only stopped keeps them.
@@ -20,7 +21,7 @@ pub(crate) fn lock(file: &File, byte: usize) -> io::Result<bool> {
 }
 
 /// Locks a byte together with others that do the same. Returns false if somebody else has locked it alone.
-/// If this process has, its lock changes in one step.
+/// A lock that this process has alone becomes a shared one, without a gap.
 pub(crate) fn share(file: &File, byte: usize) -> io::Result<bool> {
     set(file, byte, libc::F_RDLCK)
 }

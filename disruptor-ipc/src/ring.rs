@@ -97,7 +97,7 @@ impl Ring {
             closing: header.state.load(Ordering::Acquire) != 0,
             dropped: Notes::new(front.notes()).dropped().unwrap_or(0),
         };
-        // SAFETY: the file was checked when it was opened: this version has made it for these stages.
+        // SAFETY: `of` has checked that the memory has the words of these stages.
         unsafe {
             processes::snapshot(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, outline)
         }

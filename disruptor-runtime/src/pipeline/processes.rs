@@ -129,8 +129,8 @@ where
         self.elsewhere.clone()
     }
 
-    /// Returns the first part that the segment's processes run in another way than this one would: a line for
-    /// theirs, and a line for ours.
+    /// Compares this process's waits and threads with those noted in the segment. Returns the first
+    /// difference, as a line for the segment and a line for this process.
     pub fn difference(&self) -> Option<(String, String)> {
         let notes = Notes::of(&*self.memory);
         self.roles.iter().find_map(|(word, here)| {
@@ -142,8 +142,8 @@ where
         })
     }
 
-    /// Makes the way in which this process runs each part that of all. Call this only while no other process
-    /// has the segment.
+    /// Writes down how this process runs each part, for later processes to compare. Call this only while no
+    /// other process has the segment.
     pub fn note_roles(&self) {
         let notes = Notes::of(&*self.memory);
         self.roles.iter().for_each(|(word, role)| notes.set_role(*word, *role));
