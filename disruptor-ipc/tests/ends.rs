@@ -123,3 +123,20 @@ fn dead_process_never_looks_alive_again() {
         }
     });
 }
+
+#[test]
+fn poller_that_has_ended_does_not_come_back() {
+    disruptor! { struct Polled; event: u64; ring: 8; read(&*) { poll: end }; < (slow, read) > }
+    within("a poller after its end", || {
+        let folder = folder();
+        let options = Options::new("polled").folder(folder.path());
+        let pipeline = || Polled { slow: Elsewhere }.pipeline();
+        let (mut producer, _running) = pipeline().create(&options).expect("it is free");
+        producer.publish(|_| {}).expect("it is open");
+        drop(pipeline().attach_with_pollers(&options).expect("it attaches"));
+        // `slow` still has an event left, so the ring hasn't ended.
+        let (_again, mut pollers) = pipeline().attach_with_pollers(&options).expect("it attaches again");
+        let said = pollers.read.poll(|_, _, _| {}).expect_err("its end is final").to_string();
+        assert!(said.contains("`read` has ended in an earlier process"), "{said}");
+    });
+}
