@@ -42,6 +42,7 @@
 //! while faults happen, and only the [`Rule`]s are checked.
 
 mod error;
+mod fault_test;
 mod process;
 mod processes;
 mod rules;
@@ -53,9 +54,9 @@ mod trace;
 pub use disruptor_crash::point;
 
 pub use error::Error;
+pub use fault_test::FaultTest;
 pub use process::Part;
 pub use rules::Rule;
-pub use run::FaultTest;
 pub use scenarios::Scenario;
 pub use schedule::{Condition, Mode, PRODUCER, Schedule, Step, When};
 pub use trace::{Difference, Entry, Event, RingState, Trace};

@@ -1,6 +1,5 @@
 //! Runs a schedule.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
+use super::FaultTest;
 use super::error::Error;
 use super::process::Order;
-use super::processes::{End, NAME, Process, Program};
-use super::rules::Rule;
-use super::schedule::{self, Condition, Mode, PRODUCER, Schedule, Step};
+use super::processes::{End, NAME, Process};
+use super::schedule::{Condition, Mode, PRODUCER, Schedule, Step};
 use super::trace::{Entry, Event, Trace};
 use crate::declaration::upstreams;
 use crate::segment::is_stopped;
@@ -22,156 +21,33 @@ use crate::{Options, Ring, Status};
 /// The longest pause between two looks at the processes.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Tests a pipeline whose processes are killed, stopped, delayed and restarted: see the
-/// [module](crate::testing).
-#[derive(Clone, Debug)]
-pub struct FaultTest {
-    program: Program,
-    stages: Vec<String>,
-    reporting: Vec<String>,
-    rules: Vec<Rule>,
-    patience: Duration,
-}
-
-impl FaultTest {
-    /// Returns a test whose processes run this program. It must call [`Part::of_process`](super::Part).
-    pub fn new(
-        program: impl Into<OsString>,
-        arguments: impl IntoIterator<Item = impl Into<OsString>>,
-    ) -> Self {
-        let arguments = arguments.into_iter().map(Into::into).collect();
-        Self {
-            program: Program { program: program.into(), arguments },
-            stages: Vec::new(),
-            reporting: Vec::new(),
-            rules: Rule::ALL.into(),
-            patience: Duration::from_secs(60),
+/// Runs the steps in real processes, and returns what has happened.
+pub(super) fn record(test: &FaultTest, schedule: &Schedule) -> Result<Trace, Error> {
+    // A ring needs a file system in memory.
+    let folder = scratch(crate::options::FOLDER.as_ref());
+    fs::create_dir(&folder).map_err(Error::system("create a folder for the processes"))?;
+    let members = test.processes().into_iter().map(Member::new).collect();
+    let mut run = Run {
+        test,
+        options: Options::new(NAME).folder(&folder),
+        folder,
+        members,
+        trace: Trace { schedule: schedule.clone(), slots: 0, entries: Vec::new() },
+        at: 0,
+        changed: Instant::now(),
+    };
+    for (at, step) in schedule.steps.iter().enumerate() {
+        run.at = at;
+        if run.step(step)? == Outcome::Hung {
+            break;
         }
     }
-
-    /// Returns a test whose processes run this test function of the running program. It should return at once
-    /// if [`Part::of_process`](super::Part::of_process) is `None`, as when the test runs by itself.
-    ///
-    /// # Panics
-    /// If the system doesn't know the path of the running program.
-    #[must_use]
-    pub fn of_test(name: &str) -> Self {
-        let program = std::env::current_exe().expect("the running test has a path");
-        Self::new(program, [name, "--exact", "--nocapture", "--test-threads=1"])
-    }
-
-    /// Adds a stage, which gets a process of its own.
-    #[must_use]
-    pub fn stage(mut self, name: &str) -> Self {
-        self.stages.push(name.to_owned());
-        self
-    }
-
-    /// Adds a stage whose handler calls [`Part::handle`](super::Part::handle).
-    #[must_use]
-    pub fn reporting(mut self, name: &str) -> Self {
-        self.reporting.push(name.to_owned());
-        self.stage(name)
-    }
-
-    /// Checks these rules, instead of all.
-    #[must_use]
-    pub fn rules(mut self, rules: impl IntoIterator<Item = Rule>) -> Self {
-        self.rules = rules.into_iter().collect();
-        self
-    }
-
-    /// Sets how long nothing may happen while a process has something to do. The default is one minute.
-    #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
-        self
-    }
-
-    pub(super) fn stages(&self) -> Vec<&str> {
-        self.stages.iter().map(String::as_str).collect()
-    }
-
-    pub(super) fn reporting_stages(&self) -> Vec<&str> {
-        self.reporting.iter().map(String::as_str).collect()
-    }
-
-    fn processes(&self) -> Vec<&str> {
-        [PRODUCER].into_iter().chain(self.stages()).collect()
-    }
-
-    /// Makes a schedule of 40 ordered steps from a seed.
-    #[must_use]
-    pub fn ordered(&self, seed: u64) -> Schedule {
-        schedule::ordered(seed, 40, &self.processes(), &self.reporting_stages())
-    }
-
-    /// Makes a schedule from a seed, with 40 faults while events flow.
-    #[must_use]
-    pub fn free(&self, seed: u64) -> Schedule {
-        schedule::free(seed, 40, &self.processes())
-    }
-
-    /// Runs a schedule and checks the rules.
-    ///
-    /// # Errors
-    /// [`Error::Broken`] with the broken rule and the file of the trace; others if a condition or a process
-    /// fails.
-    pub fn run(&self, schedule: &Schedule) -> Result<Trace, Error> {
-        let trace = self.record(schedule)?;
-        for rule in &self.rules {
-            if let Err(reason) = rule.check(&trace) {
-                let file = scratch(&std::env::temp_dir()).with_extension("json");
-                trace.write(&file).map_err(Error::system("write the trace"))?;
-                return Err(Error::Broken { rule: *rule, reason, trace: file });
-            }
-        }
-        Ok(trace)
-    }
-
-    /// Runs the schedule of a trace again. An ordered run must have the same trace.
-    ///
-    /// # Errors
-    /// [`Error::Differs`] with the first difference, or as [`run`](Self::run).
-    pub fn replay(&self, trace: &Trace) -> Result<Trace, Error> {
-        let again = self.run(&trace.schedule)?;
-        if trace.schedule.mode == Mode::Ordered {
-            trace.compare(&again)?;
-        }
-        Ok(again)
-    }
-
-    /// Runs a schedule, and checks no rule.
-    ///
-    /// # Errors
-    /// As [`run`](Self::run), except for [`Error::Broken`].
-    pub fn record(&self, schedule: &Schedule) -> Result<Trace, Error> {
-        // A ring needs a file system in memory.
-        let folder = scratch(crate::options::FOLDER.as_ref());
-        fs::create_dir(&folder).map_err(Error::system("create a folder for the processes"))?;
-        let members = self.processes().into_iter().map(Member::new).collect();
-        let mut run = Run {
-            test: self,
-            options: Options::new(NAME).folder(&folder),
-            folder,
-            members,
-            trace: Trace { schedule: schedule.clone(), slots: 0, entries: Vec::new() },
-            at: 0,
-            changed: Instant::now(),
-        };
-        for (at, step) in schedule.steps.iter().enumerate() {
-            run.at = at;
-            if run.step(step)? == Outcome::Hung {
-                break;
-            }
-        }
-        let (slots, entries) = (run.trace.slots, std::mem::take(&mut run.trace.entries));
-        Ok(Trace { schedule: schedule.clone(), slots, entries })
-    }
+    let (slots, entries) = (run.trace.slots, std::mem::take(&mut run.trace.entries));
+    Ok(Trace { schedule: schedule.clone(), slots, entries })
 }
 
 /// Returns a path that no other test uses.
-fn scratch(base: &std::path::Path) -> PathBuf {
+pub(super) fn scratch(base: &std::path::Path) -> PathBuf {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Relaxed: it only has to differ from the others.
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
