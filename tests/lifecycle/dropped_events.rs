@@ -88,13 +88,20 @@ macro_rules! write_after_the_end {
 
             let (mut producer, running) = start();
             let published = producer.publish(|request| {
+                running.halt().map(drop).expect("nothing fails");
+                with_answer(&answer)(request);
+            });
+            assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
+
+            // A stage counts as ended before its thread drops the events, so either thread may drop this one.
+            let (mut producer, running) = start();
+            let published = producer.publish(|request| {
                 running.monitor().halt();
                 until("it has ended", || running.monitor().stages()[0].ended);
                 with_answer(&answer)(request);
             });
-            assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
             running.join().map(drop).expect("nothing fails");
-            assert_eq!(references(&answer), 0);
+            assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
 
             let (mut producer, running) = start();
             let mut claim = producer.claim(3).expect("open");
