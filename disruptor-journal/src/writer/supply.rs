@@ -1,7 +1,7 @@
 //! Prepares the next segment while the current one is written.
 //!
 //! Zeroes are written in pieces, so that the helper can answer in between. If the writer needs the next
-//! segment early, it gets one with the first piece filled; the rest is filled ahead of its frames.
+//! segment early, it gets one with at least a piece filled; the rest is filled ahead of its frames.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -107,7 +107,12 @@ impl Supply {
         if self.size < least {
             (self.size, self.next) = (least, Next::Due);
         }
-        let segment = self.make()?.finish(&self.factory)?;
+        // A begun segment is taken as it is: another piece would delay the writer, and may not fit the disk.
+        let draft = match std::mem::replace(&mut self.next, Next::Done) {
+            Next::Begun(draft) => draft,
+            Next::Due | Next::Done => self.make()?,
+        };
+        let segment = draft.finish(&self.factory)?;
         self.fill_behind(&segment)?;
         Ok(segment)
     }
@@ -139,5 +144,27 @@ impl Supply {
             self.is_stuck = false;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::zeroes::PIECE;
+    use super::*;
+    use crate::storage::Directory;
+
+    #[test]
+    fn the_writer_gets_a_begun_segment_without_another_piece() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let directory = Directory::open(folder.path()).expect("it opens");
+        let size = 3 * PIECE;
+        let factory = SegmentFactory { directory, journal: 1, largest: size, filled: true, direct: false };
+        let first = factory.first(0).expect("there is room");
+        let mut supply = Supply::new(factory, &first, Ready::default()).expect("it starts");
+        supply.size = size;
+        supply.work();
+        let next = supply.take(0).expect("there is room");
+        assert_eq!((next.size, next.filled), (size, PIECE));
+        assert_eq!(supply.fill(size).expect("there is room"), size);
     }
 }
