@@ -28,10 +28,7 @@ pub enum Error {
         ring: String,
     },
     /// Another process has the producer or the stage.
-    #[error(
-        "ring `{ring}`: {owner}; end that process first, or leave this part to it (`Elsewhere`, \
-         `Options::stages`)"
-    )]
+    #[error("ring `{ring}`: {owner}; {}", how_to_get_part(.owner))]
     Owned {
         /// The ring's name.
         ring: String,
@@ -252,6 +249,16 @@ impl fmt::Display for Missing {
             0 => write!(f, "no process runs `{}` yet", self.stage),
             pid => write!(f, "process {pid} of `{}` has gone", self.stage),
         }
+    }
+}
+
+/// Returns the remedy for [`Error::Owned`].
+fn how_to_get_part(owner: &Owner) -> &'static str {
+    if owner.status.is_alive() {
+        "end that process first, or leave this part to it (`Elsewhere`, `Options::stages`)"
+    } else {
+        "another process of the ring holds this part for now and may be stopped: let it continue or end it \
+         (`disruptor ring inspect` shows the processes), and try again"
     }
 }
 

@@ -117,6 +117,13 @@ impl Segment {
         is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()
     }
 
+    /// True if another process is taking a seat, or is dealing with a death.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_any_seat_changing_hands(&self) -> bool {
+        (0..self.front.seats().len())
+            .any(|seat| matches!(locks::held(&self.file, seat), Ok(Some(Lock::Alone))))
+    }
+
     /// Returns what happens now that the process of this seat has died. If that death has ended the pipeline,
     /// no other stage of the same process waits for a restart.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
@@ -227,6 +234,8 @@ mod tests {
         looks.seat(0).set(SeatState::Taken);
         assert!(locks::lock(&other.file, 0).expect("a lock"));
         assert_eq!(looks.owner(0).status, Status::Dead);
+        let refused = looks.take(0).expect_err("the other keeps the lock").to_string();
+        assert!(refused.contains("which has died; another process of the ring holds this part"), "{refused}");
         other.take(0).expect("it has the lock");
         assert_eq!(looks.owner(0).status, Status::Alive);
     }

@@ -12,6 +12,7 @@ use disruptor_crash::{Kill, Session};
 use super::error::Error;
 use super::process::{FREE, Order, PART, RING, Report};
 use super::trace::Event;
+use crate::segment::is_stopped;
 
 /// The name of the ring under test.
 pub(super) const NAME: &str = "tested";
@@ -84,8 +85,10 @@ impl Process {
         })
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.child.id()
+    /// True once a stop has reached every thread of the process.
+    pub(super) fn stands_still(&self) -> bool {
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.child.id())) else { return false };
+        threads.flatten().filter_map(|thread| thread.file_name().to_str()?.parse().ok()).all(is_stopped)
     }
 
     /// Tells the process what to do.

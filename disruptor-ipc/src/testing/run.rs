@@ -15,7 +15,6 @@ use super::processes::{End, NAME, Process};
 use super::schedule::{Condition, Mode, PRODUCER, Schedule, Step};
 use super::trace::{Entry, Event, Trace};
 use crate::declaration::upstreams;
-use crate::segment::is_stopped;
 use crate::{Options, Ring, Status};
 
 /// The longest pause between two looks at the processes.
@@ -129,12 +128,9 @@ impl Run<'_> {
             Step::Rival { process } => return self.rival(process),
             Step::Kill { process } => self.kill(process)?,
             Step::Stop { process } => {
-                let live = self.live(process)?;
-                live.stop(true)?;
-                let pid = live.pid();
-                self.member(process)?.did(Event::Stopped);
-                // A free process may die by itself at the same time.
-                self.wait_until(|run| Ok(is_stopped(pid) || run.member(process)?.process.is_none()))?;
+                if self.stop(process)? == Outcome::Hung {
+                    return Ok(Outcome::Hung);
+                }
             }
             Step::Continue { process } => {
                 let member = self.member(process)?;
@@ -206,6 +202,27 @@ impl Run<'_> {
             process.kill()?;
         }
         self.collect()
+    }
+
+    /// Stops a process at a moment when it holds no other part. A process that is stopped while it deals with
+    /// a death keeps out the restart, so the trace would depend on timing.
+    fn stop(&mut self, name: &str) -> Result<Outcome, Error> {
+        self.live(name)?.stop(true)?;
+        self.member(name)?.did(Event::Stopped);
+        let options = self.options.clone();
+        self.wait_until(|run| {
+            // A free process may die by itself at the same time.
+            let Some(process) = &mut run.member(name)?.process else { return Ok(true) };
+            if !process.is_stopped {
+                process.stop(true)?;
+            } else if process.stands_still() {
+                if !Ring::open(&options).is_ok_and(|ring| ring.segment().is_any_seat_changing_hands()) {
+                    return Ok(true);
+                }
+                process.stop(false)?;
+            }
+            Ok(false)
+        })
     }
 
     /// Lets a second process try to get a part.

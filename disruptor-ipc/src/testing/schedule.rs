@@ -80,7 +80,7 @@ pub enum Step {
         /// The process.
         process: String,
     },
-    /// Stops a process, which stays alive.
+    /// Stops a process, which stays alive. It first finishes dealing with another one's death.
     Stop {
         /// The process.
         process: String,
