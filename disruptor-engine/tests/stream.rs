@@ -262,12 +262,18 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
         let stream = small().keep(Retention::Size(0)).open(scratch.path().join("free")).expect("opened");
         fill(&stream);
         let mut consumer = stream.consumer(Start::At(0));
-        let first = match consumer.next() {
-            Err(ConsumeError::Gone { wanted: 0, first }) => first,
-            other => panic!("it is gone: {other:?}"),
+        // Retention runs in the background, so the start may move again.
+        let mut start = 0;
+        let read = loop {
+            match consumer.next() {
+                Err(ConsumeError::Gone { wanted, first }) if wanted == start && first > start => {
+                    start = first
+                }
+                read => break read.expect("readable").expect("there").sequence,
+            }
+            consumer.seek(Start::At(start)).expect("there");
         };
-        consumer.seek(Start::At(first)).expect("there");
-        assert_eq!(consumer.next().expect("readable").expect("there").sequence, first);
+        assert!(start > 0 && read == start, "{read} from {start} on");
         // Retention keeps the events that a named consumer hasn't handled.
         let stream = small().keep(Retention::Size(0)).open(scratch.path().join("kept")).expect("opened");
         let mut slow = stream.named("slow", Start::First).expect("joined");

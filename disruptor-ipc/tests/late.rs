@@ -72,7 +72,9 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         let (mut producer, running) = line.create(&place).expect("it is free");
         let ring = Ring::open(&place).expect("it is there");
         let mut late = || loop {
-            if let Err(error) = producer.publish_within(SHORT, |event| *event = 1) {
+            // Until `first` has a whole ring to handle, a slow `second` may be in the way, too.
+            let is_full = ring.snapshot().stages[0].backlog == 8;
+            if let (Err(error), true) = (producer.publish_within(SHORT, |event| *event = 1), is_full) {
                 return ring.explain(error);
             }
         };
@@ -83,7 +85,7 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         let mut first = Other::start("first", folder.path());
         let pid = first.child.id();
         assert_eq!(first.line(), "ready");
-        first.signal("-STOP");
+        first.stop();
         let stopped = late();
         assert_eq!(only(&stopped.waits_for), (Some("first"), pid, Status::Stopped));
 

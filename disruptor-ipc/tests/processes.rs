@@ -446,7 +446,7 @@ fn process_that_is_stopped_counts_as_alive() {
     within("process that is stopped counts as alive", || {
         let folder = folder();
         let (mut producer, running, mut book) = with_book(folder.path(), OnDeath::End);
-        book.signal("-STOP");
+        book.stop();
         let ring = Ring::open(Options::new("trades").folder(folder.path())).expect("it is there");
         while ring.owners()[2].status != Status::Stopped {
             std::thread::yield_now();
@@ -512,7 +512,7 @@ fn dropped_pipeline_does_not_wait_for_a_process_that_is_stopped() {
     within("dropped pipeline does not wait for a process that is stopped", || {
         let folder = folder();
         let (mut producer, running, mut book) = with_book(folder.path(), OnDeath::Hold);
-        book.signal("-STOP");
+        book.stop();
         let ring = Ring::open(Options::new("trades").folder(folder.path())).expect("it is there");
         while ring.owners()[2].status != Status::Stopped {
             std::thread::yield_now();

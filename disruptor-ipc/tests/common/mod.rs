@@ -2,12 +2,14 @@
 #![allow(dead_code, reason = "no test program uses everything")]
 
 use std::env;
+use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use disruptor_ipc::Options;
+use progress::until;
 
 const PART: &str = "DISRUPTOR_TEST_PART";
 const FOLDER: &str = "DISRUPTOR_TEST_FOLDER";
@@ -69,6 +71,16 @@ impl Other {
     pub(crate) fn kill(&mut self) {
         self.child.kill().expect("it is this test's own process");
         self.child.wait().expect("it ends");
+    }
+
+    /// Stops the process, and waits until that has reached all its threads.
+    pub(crate) fn stop(&self) {
+        self.signal("-STOP");
+        until("all threads are stopped", || {
+            let threads = fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("it lives");
+            let mut states = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("stat")));
+            states.all(|state| state.is_ok_and(|state| state.contains(") T ")))
+        });
     }
 
     /// Sends the process a signal, as `kill` spells it.
