@@ -69,6 +69,11 @@ impl<'a> StreamCopy<'a> {
     }
 
     fn take_state(&mut self, part: &StatePart) -> Result<(), Error> {
+        // A leader reads its own records again after a crash. It may have saved a newer state since, and
+        // retention may have removed the events in between.
+        if self.place.is_leader() && self.replica.saved_up_to(&part.consumer) >= Some(part.next) {
+            return Ok(());
+        }
         if part.offset == 0 {
             self.state = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_cluster::replication::{Consistency, Role};
 use disruptor_engine::Start;
-use progress::{LONG, within};
+use progress::{LONG, until, within};
 
 use crate::nodes::{Node, random};
 use crate::servers::Server;
@@ -170,5 +170,32 @@ fn a_new_copy_gets_the_states_and_timers_of_removed_events() {
         let timers = std::fs::read(scratch.path().join("b/timers")).expect("there are timers");
         assert!(timers.ends_with(b"wake me"), "the timer is missing");
         check_state(&second, &state, next);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_restarted_leader_keeps_a_state_that_is_newer_than_the_logs() {
+    within("a restarted leader keeps a state that is newer than the log's", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let place = scratch.path().join("a/replica.json");
+        let early_place = std::fs::read(&place).expect("it is stored");
+        let mut second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        first.publish(&["1"]);
+        save(&first, "old");
+        until("the log has it", || scratch.path().join("b/consumers/book/snapshot").exists());
+        second.kill();
+        first.publish(&["2"]);
+        // It is too large for the log.
+        let state = random(100_000);
+        save(&first, &state);
+        first.kill();
+        // A crash leaves a place of up to a second ago, so the node reads its own records again.
+        std::fs::write(&place, early_place).expect("it is written");
+        first.resume(&server);
+        check_state(&first, &state, 2);
     });
 }

@@ -113,6 +113,12 @@ impl Replica {
         self.core.consumers.get_or_add(&state.consumer)?.save_snapshot(state.next, &state.bytes)
     }
 
+    /// Returns the first event that isn't part of a consumer's saved state, if it has one.
+    #[must_use]
+    pub fn saved_up_to(&self, consumer: &str) -> Option<Sequence> {
+        self.core.consumers.all().iter().find(|named| named.name == consumer)?.snapshot()
+    }
+
     /// Takes the [old timers](super::Source::old_timers) of the leading stream. Call this before later events
     /// are appended, which may show that a timer has fired.
     ///
