@@ -1,13 +1,13 @@
 //! Nodes in this process, for the tests.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
 use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
 use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Options, Retention, Start, Stream};
-use progress::LONG;
+use progress::{LONG, until};
 
 use crate::servers::Server;
 
@@ -33,6 +33,7 @@ impl Host for Program {
 /// A node of the cluster.
 pub(crate) struct Node {
     pub(crate) replication: Option<Replication>,
+    cluster: Weak<Cluster>,
     program: Program,
     directory: PathBuf,
     name: &'static str,
@@ -55,7 +56,8 @@ impl Node {
         consistency: Consistency,
     ) -> Self {
         let directory = scratch.path().join(name);
-        let mut node = Self { replication: None, program: Program::default(), directory, name, consistency };
+        let (cluster, program) = (Weak::new(), Program::default());
+        let mut node = Self { replication: None, cluster, program, directory, name, consistency };
         node.resume(server);
         node
     }
@@ -70,6 +72,7 @@ impl Node {
             ..Settings::default()
         };
         let cluster = Cluster::connect(settings).expect("connected");
+        self.cluster = Arc::downgrade(&cluster);
         let replication = Replication::start(
             &cluster,
             ("orders", 1),
@@ -83,12 +86,11 @@ impl Node {
 
     /// Ends the node without a handover, as a crash would.
     pub(crate) fn kill(&mut self) {
-        let replication = self.replication.take().expect("it runs");
-        drop(replication);
-        // Its files are free once the program has no stream.
-        while self.program.stream.0.lock().expect("no panic").is_some() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let cluster = self.cluster.upgrade().expect("it runs");
+        self.replication = None;
+        // Then its files are free. Its connection must end, too, or it would still deliver buffered records.
+        until("its thread has ended", || Arc::strong_count(&cluster) == 1);
+        until("the program has no stream", || self.program.stream.0.lock().expect("no panic").is_none());
     }
 
     pub(crate) fn replication(&self) -> &Replication {
