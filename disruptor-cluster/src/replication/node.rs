@@ -7,6 +7,7 @@ use std::time::Duration;
 use disruptor_engine::replica::{self, Source};
 use disruptor_engine::{ConsumeError, Options, Sequence, Stream};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::log::Log;
 use super::place::Place;
@@ -16,6 +17,9 @@ use crate::{Cluster, Error};
 
 /// The pause after a problem.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
+
+/// The longest time for which this node asks the leader to hand over.
+const LONGEST: Duration = Duration::from_secs(3600);
 
 /// The bytes that a message has beside an event: the record's head and the message's headers.
 const OVERHEAD: usize = 1024;
@@ -34,6 +38,8 @@ pub(super) struct Node {
     pub(super) talk: Talk,
     /// Whether the host has the stream.
     is_given: bool,
+    /// Until when this node asks the leader to hand over. It outlasts errors, which open the stream again.
+    asks_until: Instant,
 }
 
 /// What must happen to the stream next.
@@ -75,6 +81,7 @@ impl Node {
             commands,
             status,
             is_given: false,
+            asks_until: Instant::now(),
         }
     }
 
@@ -95,6 +102,25 @@ impl Node {
         });
     }
 
+    /// Makes this node ask the leader to hand over, until it leads or the limit has passed.
+    pub(super) fn want_to_lead(&mut self, limit: Duration) {
+        self.asks_until = Instant::now() + limit.min(LONGEST);
+    }
+
+    pub(super) fn wants_to_lead(&self) -> bool {
+        Instant::now() < self.asks_until
+    }
+
+    /// Reports a problem, and waits a little. Returns whether the node should stop.
+    pub(super) async fn pause(&mut self, problem: &Error) -> bool {
+        self.tell(|status| status.problem = Some(problem.to_string()));
+        let command = tokio::time::timeout(PAUSE, self.commands.recv()).await;
+        if let Ok(Some(Command::Promote(limit))) = command {
+            self.want_to_lead(limit);
+        }
+        matches!(command, Ok(None | Some(Command::Stop(_))))
+    }
+
     /// Follows and leads until the node is stopped.
     pub(super) async fn run(mut self) {
         let mut next = Next::Open;
@@ -102,10 +128,7 @@ impl Node {
             match self.serve(&mut next).await {
                 Ok(then) => next = then,
                 Err(error) => {
-                    self.tell(|status| status.problem = Some(error.to_string()));
-                    if let Ok(None | Some(Command::Stop(_))) =
-                        tokio::time::timeout(PAUSE, self.commands.recv()).await
-                    {
+                    if self.pause(&error).await {
                         next = Next::Stop;
                     }
                 }
@@ -147,6 +170,7 @@ impl Node {
         let mut place = Place::read(&self.directory, self.id)?;
         match self.follow(log, stream, source, &mut place).await? {
             Next::Lead => {
+                self.asks_until = Instant::now();
                 stream.lead();
                 self.host.lead();
                 self.lead(log, stream, source, &mut place).await

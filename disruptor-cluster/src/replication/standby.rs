@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::Command;
 use super::copy::StreamCopy;
 use super::log::{Entry, Log, is_overtaken};
-use super::node::{Next, Node, PAUSE};
+use super::node::{Next, Node};
 use super::place::Place;
 use super::record::{Encoder, Leader, Record};
 use super::talk::{self, Ask, Beat};
@@ -18,9 +18,6 @@ use crate::Error;
 
 /// The interval at which the place is stored.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The longest time for which this node asks the leader to hand over.
-const LONGEST: Duration = Duration::from_secs(3600);
 
 /// The records for which a standby asks at once. One at a time would be slower than the leader writes.
 const READ_AHEAD: usize = 8;
@@ -51,8 +48,6 @@ struct Standby<'a> {
     /// Whether nobody else can lead: the leader has handed over to this node, or was this node itself before
     /// a restart.
     is_due: bool,
-    /// Until when this node asks the leader to hand over.
-    asks_until: Instant,
     /// When the leader has last given a sign. Its records don't count: they may be read late.
     heard: Instant,
     /// The number of the last record that is known to be written.
@@ -88,7 +83,6 @@ impl Node {
             bid: None,
             has_won: false,
             is_due: false,
-            asks_until: Instant::now(),
             heard: Instant::now(),
             announced: 0,
             not_before: Instant::now(),
@@ -136,7 +130,7 @@ impl Standby<'_> {
                 biased;
                 command = self.node.commands.recv() => match command {
                     Some(Command::Promote(limit)) => {
-                        self.asks_until = Instant::now() + limit.min(LONGEST);
+                        self.node.want_to_lead(limit);
                         self.ask_to_lead().await;
                     }
                     Some(Command::Stop(_)) | None => return Ok(Next::Stop),
@@ -271,7 +265,7 @@ impl Standby<'_> {
     /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each sign of
     /// it, since a message can be lost.
     async fn ask_to_lead(&mut self) {
-        if Instant::now() < self.asks_until {
+        if self.node.wants_to_lead() {
             self.node.talk.tell(&Ask::Handover { to: self.own_name() }).await;
         }
     }
@@ -279,12 +273,7 @@ impl Standby<'_> {
     /// Waits a little after a problem. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
         (self.must_look, self.read_ahead) = (true, 1);
-        self.node.tell(|status| status.problem = Some(problem.to_string()));
-        let command = tokio::time::timeout(PAUSE, self.node.commands.recv()).await;
-        if let Ok(Some(Command::Promote(limit))) = command {
-            self.asks_until = Instant::now() + limit.min(LONGEST);
-        }
-        matches!(command, Ok(None | Some(Command::Stop(_))))
+        self.node.pause(problem).await
     }
 
     /// Stands for leader, which succeeds only if this node has read the whole log. Returns whether it leads.

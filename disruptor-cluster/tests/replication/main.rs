@@ -168,3 +168,22 @@ fn a_late_record_leaves_no_gap_among_committed_events() {
         assert!(second.events() == committed, "the events differ");
     });
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_request_to_lead_outlasts_a_problem() {
+    within("a request to lead outlasts a problem", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        // A file is where the second node's directory should be.
+        let obstacle = scratch.path().join("b");
+        std::fs::write(&obstacle, "").expect("it is written");
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        second.replication().ask_to_lead(LONG);
+        assert!(second.replication().wait(LONG, |status| status.problem.is_some()).problem.is_some());
+        std::fs::remove_file(obstacle).expect("it is removed");
+        second.wait_to_lead();
+    });
+}
