@@ -2,20 +2,19 @@
 
 mod stage;
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use disruptor_runtime::{BoxError, Sequence};
-use rustix::fs::OFlags;
 
 use crate::encode::{Encode, Encoder};
 use crate::error::Error;
 use crate::follow::Tail;
 use crate::format::frame::Kind;
-use crate::format::names::{LOCK, Name};
+use crate::format::names::Name;
 use crate::format::progress::ProgressFile;
 use crate::format::segment::SegmentHead;
 use crate::options::{Options, SyncPolicy};
@@ -26,7 +25,7 @@ pub use stage::With;
 use crate::retention::SealedSegment;
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
-use crate::storage::{self, Directory};
+use crate::storage::{self, Directory, WriterLock};
 use crate::writer::{Helper, Segment, SegmentFactory, Writer, WriterConfig, WriterStart};
 
 /// Writes a journal. Usually the first stage of a pipeline, as a [`Handler`](disruptor_runtime::Handler) or
@@ -47,7 +46,7 @@ pub struct Journal {
     opened: Sequence,
     pub(crate) resuming: Option<Resuming>,
     pub(crate) turn: stage::Turn,
-    _lock: File,
+    _lock: WriterLock,
 }
 
 impl Options {
@@ -243,7 +242,7 @@ impl Drop for Journal {
 fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     make_directory(directory)?;
     let directory = &Directory::open(directory)?;
-    let lock = lock(directory)?;
+    let lock = WriterLock::take(directory)?;
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }
@@ -309,18 +308,6 @@ fn full(surveyed: &Surveyed) -> SealedSegment {
     let written =
         storage::open_to_read(&surveyed.path).ok().and_then(|file| file.metadata().ok()?.modified().ok());
     SealedSegment { id, size, end: surveyed.end, ended: written.unwrap_or(made).min(SystemTime::now()) }
-}
-
-/// Locks the journal for this writer.
-pub(crate) fn lock(directory: &Directory) -> Result<File, Error> {
-    let path = directory.entry(LOCK);
-    let file = path.open(OFlags::WRONLY | OFlags::CREATE);
-    let file = file.map_err(Error::io("lock", &path))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(Error::Locked { path: directory.path().to_owned() }),
-        Err(TryLockError::Error(error)) => Err(Error::io("lock", &path)(error)),
-    }
 }
 
 /// Creates a directory and its missing parents, and syncs each entry before it creates the next.

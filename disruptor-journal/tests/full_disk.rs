@@ -1,5 +1,4 @@
-//! A file system that is really full. This test needs a process of its own: a child that is being started
-//! briefly holds all open files of its parent, including the locks of journals.
+//! A file system that is really full.
 
 mod common;
 

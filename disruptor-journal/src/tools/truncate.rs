@@ -1,6 +1,5 @@
 //! Cuts off the end of a journal.
 
-use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -9,10 +8,9 @@ use disruptor_runtime::Sequence;
 use crate::error::{Damage, Error};
 use crate::format::names::Name;
 use crate::format::segment::HEAD;
-use crate::journal::lock;
 use crate::options::Check;
 use crate::recover::{self, Chain, Listing};
-use crate::storage::{self, Directory, Entry};
+use crate::storage::{self, Directory, Entry, WriterLock};
 
 /// A planned truncation. Nothing changes before [`apply`](Self::apply); the journal is locked meanwhile.
 ///
@@ -20,7 +18,7 @@ use crate::storage::{self, Directory, Entry};
 /// The removed part is kept in files whose names end with `.cut`.
 #[derive(Debug)]
 pub struct Truncation {
-    _lock: File,
+    _lock: WriterLock,
     /// The sequence after the last event that stays.
     end: Sequence,
     /// The end of the last frame that stays.
@@ -50,7 +48,7 @@ impl Truncation {
     /// such sequence; [`Error`].
     pub fn plan(directory: &Path, to: Option<Sequence>) -> Result<Self, Error> {
         let directory = Directory::open(directory)?;
-        let lock = lock(&directory)?;
+        let lock = WriterLock::take(&directory)?;
         let listing = Listing::of(&directory)?;
         let survey = recover::survey_up_to_damage(&directory, Check::All, &mut |_| {})?;
         let (first, readable) = (survey.segments[0].first, survey.chain.next());

@@ -1,0 +1,57 @@
+//! The lock that keeps a second writer out of a journal.
+
+use std::fs::{File, TryLockError};
+use std::process;
+
+use rustix::fs::OFlags;
+
+use super::Directory;
+use crate::error::Error;
+use crate::format::names::LOCK;
+
+/// Holds the lock until it is dropped, or until the process ends.
+#[derive(Debug)]
+pub(crate) struct WriterLock {
+    file: File,
+    /// The process that took it. A forked copy of this value must not release it.
+    process: u32,
+}
+
+impl WriterLock {
+    /// Locks the journal in this directory, or fails at once.
+    pub(crate) fn take(directory: &Directory) -> Result<Self, Error> {
+        let path = directory.entry(LOCK);
+        let file = path.open(OFlags::WRONLY | OFlags::CREATE).map_err(Error::io("lock", &path))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { file, process: process::id() }),
+            Err(TryLockError::WouldBlock) => Err(Error::Locked { path: directory.path().to_owned() }),
+            Err(TryLockError::Error(error)) => Err(Error::io("lock", &path)(error)),
+        }
+    }
+}
+
+impl Drop for WriterLock {
+    fn drop(&mut self) {
+        // Closing isn't enough: a child that another thread is starting has a copy of the descriptor until it
+        // calls `exec`, and the lock lasts as long as any copy (`flock(2)`).
+        if process::id() == self.process {
+            let _ = self.file.unlock();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let directory = Directory::open(folder.path()).expect("it opens");
+        let lock = WriterLock::take(&directory).expect("it is free");
+        let _as_in_a_child = lock.file.try_clone().expect("a descriptor");
+        assert!(matches!(WriterLock::take(&directory), Err(Error::Locked { .. })));
+        drop(lock);
+        WriterLock::take(&directory).expect("it is free again");
+    }
+}
