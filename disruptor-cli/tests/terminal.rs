@@ -75,8 +75,10 @@ fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
     let server = Server::start();
     server.run(&["pipeline", "delete", "orders", "--yes"]);
     assert!(server.feed(&["pipeline", "create", "--file", "-"], SLOW).status.success());
+    // Too much for `score`, and little for the other stages even on a busy machine.
+    let rate = if cfg!(debug_assertions) { "300" } else { "2000" };
     let mut load =
-        server.command(&["event", "generate", "orders", "--rate", "2000"]).spawn().expect("the program");
+        server.command(&["event", "generate", "orders", "--rate", rate]).spawn().expect("the program");
     for (rows, columns) in [(24, 80), (50, 160)] {
         let mut terminal = Terminal::start(&server, rows, columns, ("A", "B"));
         let shown = terminal.wait_for(&["! orders/score: it is slow", "LATENCY", "q end", "s sort"]);

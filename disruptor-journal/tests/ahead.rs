@@ -54,15 +54,17 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
     let scratch = scratch_on_disk();
     let mut journal =
         options_with_pieces().retention(Retention::Size(0)).open(scratch.path()).expect("opened");
-    let mut written = 0;
+    let (mut written, mut is_reused) = (0, false);
     for round in 0..60 {
         let batch = if round % 5 == 4 { 2000 } else { 150 };
         append(&mut journal, written..written + batch).expect("appended");
         written += batch;
+        // Timing decides which segments get a used file, and a segment may go while it is listed.
+        is_reused = is_reused
+            || tools::list(scratch.path(), |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
     }
     drop(journal);
-    let contents = tools::list(scratch.path(), |_| {}).expect("listed");
-    assert!(contents.segments.iter().any(|segment| segment.recycled), "{contents:?}");
+    assert!(is_reused, "no segment was reused");
     let first = Reader::open(scratch.path()).expect("whole").first_sequence();
     assert!(first > 0);
     assert_eq!(read(scratch.path()).expect("whole"), events(first..written));

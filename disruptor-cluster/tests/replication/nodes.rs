@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, Weak};
-use std::time::Duration;
 
 use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
 use disruptor_cluster::{Cluster, Settings};
@@ -67,7 +66,7 @@ impl Node {
             node: self.name.to_owned(),
             url: format!("http://{}", self.name),
             servers: vec![server.url()],
-            lease: Duration::from_millis(500),
+            lease: server.lease,
             keep: server.keep,
             ..Settings::default()
         };

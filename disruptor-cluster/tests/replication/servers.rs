@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
@@ -16,6 +17,8 @@ pub(crate) struct Server {
     port: u16,
     /// The bytes that nodes let it keep of a log.
     pub(crate) keep: u64,
+    /// How long its standbys wait for a silent leader.
+    pub(crate) lease: Duration,
 }
 
 impl Server {
@@ -24,7 +27,8 @@ impl Server {
             .and_then(|listener| listener.local_addr())
             .expect("a free port")
             .port();
-        let mut server = Self { child: None, directory: directory.join("nats"), port, keep: 64 << 10 };
+        let (keep, lease) = (64 << 10, Duration::from_millis(500));
+        let mut server = Self { child: None, directory: directory.join("nats"), port, keep, lease };
         server.resume();
         server
     }

@@ -101,6 +101,8 @@ fn saved_states_reach_a_standby_through_the_log() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
+        // Only a handover brings the last state along, so a busy leader must not be replaced.
+        server.lease = Duration::from_secs(10);
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
