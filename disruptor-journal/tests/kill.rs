@@ -200,7 +200,7 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
         }
     }
     println!("{killed} kills at {} steps, {missed} passes were not reached", steps.len());
-    assert!(killed >= 300 && missed * 10 < killed, "{killed} kills, {missed} missed");
+    assert!(killed >= 300 && missed * 20 < killed, "{killed} kills, {missed} missed");
 }
 
 /// Opens what a killed child has left, and compares it with what it acknowledged.
