@@ -17,6 +17,7 @@ use crate::format::frame::Kind;
 use crate::format::names::Name;
 use crate::format::progress::ProgressFile;
 use crate::format::segment::SegmentHead;
+use crate::lock::WriterLock;
 use crate::options::{Options, SyncPolicy};
 use crate::recover::{self, Listing, Survey, Surveyed, Torn};
 use crate::replay::{Replay, Resuming};
@@ -25,7 +26,7 @@ pub use stage::With;
 use crate::retention::SealedSegment;
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
-use crate::storage::{self, Directory, WriterLock};
+use crate::storage::{self, Directory};
 use crate::writer::{Helper, Segment, SegmentFactory, Writer, WriterConfig, WriterStart};
 
 /// Writes a journal. Usually the first stage of a pipeline, as a [`Handler`](disruptor_runtime::Handler) or

@@ -52,6 +52,7 @@ pub mod faults;
 mod follow;
 mod format;
 mod journal;
+mod lock;
 mod options;
 mod recover;
 mod replay;

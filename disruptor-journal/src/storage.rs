@@ -3,7 +3,6 @@
 
 mod direct;
 mod directory;
-mod lock;
 
 use std::fs::File;
 use std::io;
@@ -16,7 +15,6 @@ use rustix::fs::OFlags;
 
 pub(crate) use self::direct::{BLOCK, Direct, to_block};
 pub(crate) use self::directory::{Directory, Entry};
-pub(crate) use self::lock::WriterLock;
 use crate::error::Error;
 
 #[cfg(feature = "faults")]

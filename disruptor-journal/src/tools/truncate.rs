@@ -8,9 +8,10 @@ use disruptor_runtime::Sequence;
 use crate::error::{Damage, Error};
 use crate::format::names::Name;
 use crate::format::segment::HEAD;
+use crate::lock::WriterLock;
 use crate::options::Check;
 use crate::recover::{self, Chain, Listing};
-use crate::storage::{self, Directory, Entry, WriterLock};
+use crate::storage::{self, Directory, Entry};
 
 /// A planned truncation. Nothing changes before [`apply`](Self::apply); the journal is locked meanwhile.
 ///

@@ -5,9 +5,9 @@ use std::process;
 
 use rustix::fs::OFlags;
 
-use super::Directory;
 use crate::error::Error;
 use crate::format::names::LOCK;
+use crate::storage::Directory;
 
 /// Holds the lock until it is dropped, or until the process ends.
 #[derive(Debug)]
