@@ -31,6 +31,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `journal` | the journal that is being written, also as a stage of a pipeline |
+//! | `lock` | keeps a second writer out |
 //! | `writer` | turns batches into frames and segments, with two helper threads |
 //! | `shared` | what the writer tells its helper, readers and followers |
 //! | `replay`, `follow` | reads events from any sequence on, up to the end or at the live end |
