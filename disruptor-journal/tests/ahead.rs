@@ -64,7 +64,8 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
             || tools::list(scratch.path(), |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
     }
     drop(journal);
-    assert!(is_reused, "no segment was reused");
+    let contents = tools::list(scratch.path(), |_| {}).expect("listed");
+    assert!(is_reused, "no segment was reused: {contents:?}");
     let first = Reader::open(scratch.path()).expect("whole").first_sequence();
     assert!(first > 0);
     assert_eq!(read(scratch.path()).expect("whole"), events(first..written));
