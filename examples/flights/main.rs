@@ -7,6 +7,7 @@ mod rows;
 mod standby;
 mod table;
 
+use std::fmt::{self, Display};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::mem;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Decode, Options, Reader};
+use disruptor_journal::{Decode, Error, Options, Reader};
 use disruptor_pipeline::{BoxError, disruptor};
 use lexopt::Arg;
 
@@ -33,7 +34,25 @@ usage: flights [FILE.csv] [--journal DIRECTORY]
                        default: the flights from New York in January 2013
   --journal DIRECTORY  keep the journal in this new directory; default: a temporary one
   --replay DIRECTORY   count the flights of a journal that was kept
+
+exit codes: 0 done, also with malformed rows; 1 the run failed; 2 wrong arguments or files
 ";
+
+/// An error in the arguments or in the files that they name, found before the run begins.
+#[derive(Debug)]
+struct UsageError(String);
+
+impl Display for UsageError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for UsageError {}
+
+fn usage(cause: impl Display) -> BoxError {
+    Box::new(UsageError(cause.to_string()))
+}
 
 /// A slot of the ring.
 #[derive(Default)]
@@ -48,7 +67,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("flights: {error}");
-            ExitCode::FAILURE
+            ExitCode::from(if error.is::<UsageError>() || error.is::<lexopt::Error>() { 2 } else { 1 })
         }
     }
 }
@@ -70,7 +89,7 @@ fn run() -> Result<(), BoxError> {
     }
     match (replayed, file, journal) {
         (Some(directory), None, None) => replay(&directory),
-        (Some(_), ..) => Err("--replay reads the journal alone: leave out FILE.csv and --journal".into()),
+        (Some(_), ..) => Err(usage("--replay reads the journal alone: leave out FILE.csv and --journal")),
         (None, file, Some(directory)) => stream(&file.unwrap_or(JANUARY.into()), &directory),
         (None, file, None) => {
             let temporary = tempfile::Builder::new().prefix("flights-").tempdir()?; // deletes itself
@@ -83,10 +102,10 @@ fn run() -> Result<(), BoxError> {
 fn stream(file: &Path, directory: &Path) -> Result<(), BoxError> {
     let in_file = |error: BoxError| BoxError::from(format!("{}: {error}", file.display()));
     let opened = File::open(file).map_err(BoxError::from).and_then(rows::open);
-    let (header, mut parser, mut rows) = opened.map_err(in_file)?;
+    let (header, mut parser, mut rows) = opened.map_err(in_file).map_err(usage)?;
 
     fs::create_dir(directory)
-        .map_err(|error| format!("cannot create {} for the journal: {error}", directory.display()))?;
+        .map_err(|error| usage(format!("cannot create {} for the journal: {error}", directory.display())))?;
     let mut journal = Options::new().segment_size(4 << 20).open(directory)?;
     journal.append(&header, true)?;
     let mut standby = Standby::start(&header)?;
@@ -127,7 +146,10 @@ fn stream(file: &Path, directory: &Path) -> Result<(), BoxError> {
 /// Counts the flights of a journal.
 fn replay(directory: &Path) -> Result<(), BoxError> {
     let started = Instant::now();
-    let journal = Reader::open(directory)?;
+    let journal = Reader::open(directory).map_err(|error| match error {
+        Error::NoJournal { .. } | Error::Version { .. } | Error::Io { .. } => usage(error),
+        error => error.into(),
+    })?;
     let mut events = journal.replay(0)?;
     let mut row = Row::default();
     let mut table = Table::default();
@@ -146,7 +168,7 @@ fn replay(directory: &Path) -> Result<(), BoxError> {
     report(directory, &parser, &table, "", started.elapsed())
 }
 
-/// Prints the result on standard output and the speed on standard error. Malformed rows are an error.
+/// Prints the result on standard output, and the speed and malformed rows on standard error.
 fn report(
     source: &Path,
     parser: &Parser,
@@ -157,10 +179,9 @@ fn report(
     let (events, seconds) = (table.events(), elapsed.as_secs_f64());
     writeln!(io::stdout(), "{table}events={events} {copies}{}", table.summary())?;
     eprintln!("{events} events in {seconds:.3} s: {:.0} events/s", events as f64 / seconds);
-    if table.malformed == 0 {
-        return Ok(());
+    if table.malformed > 0 {
+        eprintln!("flights: malformed rows, which are not in the table: {}", table.malformed);
+        parser.problems.iter().for_each(|problem| eprintln!("{}, {problem}", source.display()));
     }
-    let lines = parser.problems.iter().map(|problem| format!("\n{}, {problem}", source.display()));
-    let problems: String = lines.collect();
-    Err(format!("malformed rows, which are not in the table: {}{problems}", table.malformed).into())
+    Ok(())
 }

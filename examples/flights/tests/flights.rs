@@ -32,7 +32,7 @@ events=5 journaled=5 replicated=5 standby_agrees=true cancelled=1 mean_dep_delay
 
 /// What a run has printed.
 struct Ran {
-    succeeded: bool,
+    code: Option<i32>,
     out: String,
     err: String,
 }
@@ -47,7 +47,7 @@ fn run(directory: &TempDir, arguments: &[&str]) -> Ran {
     command.args(arguments).current_dir(directory).env("TMPDIR", directory.path());
     let Output { status, stdout, stderr } = within("flights", move || command.output().expect("it starts"));
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    Ran { succeeded: status.success(), out: text(stdout), err: text(stderr) }
+    Ran { code: status.code(), out: text(stdout), err: text(stderr) }
 }
 
 fn scratch() -> TempDir {
@@ -86,7 +86,7 @@ fn january() -> Vec<String> {
 fn january_without_arguments_is_counted_and_leaves_no_journal() {
     let directory = scratch();
     let ran = run(&directory, &[]);
-    assert!(ran.succeeded, "{}", ran.err);
+    assert_eq!(ran.code, Some(0), "{}", ran.err);
     let lines: Vec<_> = ran.out.lines().collect();
     let rows: Vec<_> = lines[1..lines.len() - 1]
         .iter()
@@ -149,7 +149,7 @@ fn ordinary_spellings_of_a_file_give_the_same_table() {
     ] {
         let ran = flights(content);
         assert_eq!(ran.out, SAMPLE_TABLE, "{spelling}: {}", ran.err);
-        assert!(ran.succeeded, "{spelling}: {}", ran.err);
+        assert_eq!(ran.code, Some(0), "{spelling}: {}", ran.err);
     }
 }
 
@@ -176,7 +176,7 @@ fn malformed_rows_are_named_and_the_others_counted() {
             format!("A{line_end}A"),
         );
         assert_eq!(problems, expected);
-        assert!(!ran.succeeded);
+        assert_eq!(ran.code, Some(0));
     }
 }
 
@@ -191,22 +191,24 @@ fn unusable_input_is_refused_with_its_cause() {
     file("long.csv", &format!("carrier,dep_delay,x\nUA,1,\"{}", "x\n".repeat(100_000)));
     fs::create_dir(directory.path().join("nothing")).expect("a directory");
     let header = "is a header with one column `carrier` and one column `dep_delay`";
-    for (arguments, cause) in [
-        (&["missing.csv"][..], "missing.csv: "),
-        (&["nothing"], "nothing: "),
-        (&["empty.csv"], header),
-        (&["other.csv"], header),
-        (&["twice.csv"], header),
-        (&["open.csv"], "open.csv: line 3: a quote is opened and not closed"),
-        (&["long.csv"], "long.csv: line 2: a quote is opened and not closed"),
-        (&["--replay", "nothing"], "nothing holds no journal"),
-        (&["--replay", "nothing", "other.csv"], "--replay reads the journal alone"),
-        (&["--journal", "missing/journal"], "cannot create missing/journal for the journal: "),
-        (&["--fast"], "invalid option '--fast'"),
+    for (arguments, code, cause) in [
+        (&["missing.csv"][..], 2, "missing.csv: "),
+        (&["nothing"], 2, "nothing: "),
+        (&["empty.csv"], 2, header),
+        (&["other.csv"], 2, header),
+        (&["twice.csv"], 2, header),
+        (&["open.csv"], 1, "open.csv: line 3: a quote is opened and not closed"),
+        (&["long.csv"], 1, "long.csv: line 2: a quote is opened and not closed"),
+        (&["--replay", "nothing"], 2, "nothing holds no journal"),
+        (&["--replay", "nothing", "other.csv"], 2, "--replay reads the journal alone"),
+        (&["--journal", "missing/journal"], 2, "cannot create missing/journal for the journal: "),
+        (&["--fast"], 2, "invalid option '--fast'"),
+        (&["--replay", "missing"], 2, "missing"),
+        (&["--journal"], 2, "missing argument"),
     ] {
         let ran = run(&directory, arguments);
         assert!(ran.err.starts_with("flights: ") && ran.err.contains(cause), "{arguments:?}: {}", ran.err);
-        assert!(!ran.succeeded && ran.out.is_empty(), "{arguments:?}");
+        assert_eq!((ran.code, ran.out.as_str()), (Some(code), ""), "{arguments:?}");
     }
 }
 
@@ -256,5 +258,5 @@ fn torn_journal_gives_its_whole_events_and_a_damaged_one_none() {
     fs::write(&segment, damaged).expect("the segment");
     let ran = run(&directory, &["--replay", "journal"]);
     assert!(ran.err.contains(" is damaged at offset "), "{}", ran.err);
-    assert!(!ran.succeeded && ran.out.is_empty());
+    assert_eq!((ran.code, ran.out.as_str()), (Some(1), ""));
 }
