@@ -1,14 +1,12 @@
 //! Commands for definitions, several servers, agents, monitors and support.
 
-mod common;
-
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use common::{PROGRAM, Server, errors, serve};
+use crate::common::{PROGRAM, Server, errors, serve};
 use disruptor_engine::{AgentOptions, Engine};
 use serde_json::Value;
 

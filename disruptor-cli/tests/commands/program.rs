@@ -1,12 +1,10 @@
 //! Runs the program as users do, against a server on a free port.
 
-mod common;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
-use common::{PROGRAM, Server, errors, serve};
+use crate::common::{PROGRAM, Server, errors, serve};
 use serde_json::Value;
 
 #[test]

@@ -1,15 +1,13 @@
 //! `disruptor top` in a terminal.
 #![cfg(target_os = "linux")]
 
-mod common;
-
 use std::io::{Read, Write};
 use std::num::NonZero;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{PROGRAM, Server};
+use crate::common::{PROGRAM, Server};
 use pty_process::Size;
 use pty_process::blocking::{Command, Pty, open};
 use vt100::{Color, Parser};

@@ -1,13 +1,11 @@
 //! The REST API through a real socket.
 
-mod client;
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use client::{EVENTS, Live, begin, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Live, begin, call, curl, get, read_head, start};
 use disruptor_server::pipeline::Definition;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};

@@ -1,12 +1,10 @@
 //! What a crash may leave: cut files, pages that were never written, and flipped bits.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use common::{SMALL, append, copy, events, read, restore, segments, small};
+use crate::common::{self, SMALL, append, copy, events, read, restore, segments, small};
 use disruptor_journal::{Check, Error, Reader, Sequence, tools};
 
 /// Makes a journal without its closing mark, as after a crash. Returns its segment and the offsets of its

@@ -1,12 +1,10 @@
 //! The agents of a program that embeds the server.
 
-mod client;
-
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use client::{call, get};
+use crate::client::{call, get};
 use disruptor_engine::{AgentOptions, Context, Engine};
 use disruptor_server::Server;
 

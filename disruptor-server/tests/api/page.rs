@@ -1,8 +1,6 @@
 //! The dashboard through a real socket.
 
-mod client;
-
-use client::{call, get, start};
+use crate::client::{call, get, start};
 use disruptor_server::{Role, Server, Token};
 
 #[test]

@@ -1,11 +1,9 @@
 //! The journal as a stage: later stages see only durable events, whatever fails.
 
-mod common;
-
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use common::{FailsOnce, small};
+use crate::common::{FailsOnce, small};
 use disruptor_journal::{Error, Journal, Reader, Sequence};
 use disruptor_pipeline::{All, BoxError, Handler, HandlerResult, Publisher, disruptor};
 use progress::within;

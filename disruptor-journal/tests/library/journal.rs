@@ -1,13 +1,11 @@
 //! Writing, reading, segments, retention and snapshots without faults.
 
-mod common;
-
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use common::{append, events, read, segments, small, with_extension};
+use crate::common::{self, append, events, read, segments, small, with_extension};
 use disruptor_journal::{Check, Error, Journal, Options, Reader, Retention, Snapshots, SyncPolicy};
 use progress::{Patience, until};
 

@@ -1,11 +1,9 @@
 //! After any order of batches, crashes and openings, a journal has the same events as a vector in memory.
 
-mod common;
-
 use std::fs;
 use std::ops::Range;
 
-use common::{append, crash, event, events, read, small};
+use crate::common::{self, append, crash, event, events, read, small};
 use disruptor_journal::{Check, Reader, Sequence, SyncPolicy, tools};
 use proptest::prelude::*;
 

@@ -1,0 +1,10 @@
+//! The commands, as users run them.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod local;
+mod manage;
+mod program;
+mod rings;
+mod terminal;

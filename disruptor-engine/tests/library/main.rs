@@ -1,0 +1,6 @@
+//! Tests that can share a process. Those beside this folder start or observe processes.
+
+mod agents;
+mod agents_random;
+mod replica;
+mod tasks;

@@ -1,0 +1,9 @@
+//! Tests that can share a process. Those beside this folder start, kill or change processes.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod crash;
+mod journal;
+mod property;
+mod stage;

@@ -1,0 +1,8 @@
+//! The routes of one server, as clients call them.
+
+#[path = "../client/mod.rs"]
+mod client;
+
+mod agents;
+mod http;
+mod page;
