@@ -1,6 +1,5 @@
 //! The top modules of the runtime and the journal depend on each other in one direction, so that each can be
 //! read after those that it uses.
-#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

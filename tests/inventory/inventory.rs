@@ -1,6 +1,8 @@
 //! `docs/soundness.md` has exactly one row for each piece of `unsafe` and each atomic operation in the code.
 #![forbid(unsafe_code)]
 
+mod circles;
+mod growth;
 mod page;
 mod source;
 

@@ -78,7 +78,7 @@ pub(crate) fn wrongly_left_out(root: &Path) -> Vec<&'static str> {
 
 /// Returns the folders of all crates: the root, and the folders in it and one level below that have a
 /// manifest.
-fn crates(root: &Path) -> Vec<PathBuf> {
+pub(crate) fn crates(root: &Path) -> Vec<PathBuf> {
     let with_manifest = |folder: &Path| {
         let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
         entries.filter(|path| path.join("Cargo.toml").is_file()).collect::<Vec<_>>()
@@ -90,7 +90,7 @@ fn crates(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns every source file in a folder and below it, in order.
-fn sources(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn sources(folder: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
@@ -267,7 +267,7 @@ fn call_before(before: &[TokenTree]) -> String {
 }
 
 /// Returns whether these attributes restrict an item to tests.
-fn is_test(attributes: &[Attribute]) -> bool {
+pub(crate) fn is_test(attributes: &[Attribute]) -> bool {
     attributes.iter().any(|attribute| {
         attribute.path().is_ident("cfg") && attribute.meta.to_token_stream().to_string().contains("test")
     })
