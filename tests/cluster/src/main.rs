@@ -6,6 +6,7 @@ fn main() -> std::process::ExitCode {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn main() {
-    eprintln!("cluster: NOT RUN: only Linux has the namespaces that this needs");
+fn main() -> std::process::ExitCode {
+    eprintln!("cluster: only Linux has the namespaces that this needs");
+    std::process::ExitCode::FAILURE
 }

@@ -21,6 +21,16 @@ pub const LONG: Duration = Duration::from_secs(3_600);
 /// How long a test may take without progress.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// Reports that this machine can't run a test, which the caller then leaves out.
+///
+/// # Panics
+/// In the gate, which sets `NO_SKIPS`: there, a test that can't run fails.
+#[track_caller]
+pub fn skip(reason: &str) {
+    assert!(std::env::var_os("NO_SKIPS").is_none(), "this test can't run, and NO_SKIPS is set: {reason}");
+    println!("skipped: {reason}");
+}
+
 /// The clock of one wait. Call [`check`](Self::check) repeatedly while you wait.
 pub struct Patience {
     limit: Duration,

@@ -1,12 +1,9 @@
 //! A pipeline whose stages run in several processes. Each test starts its other processes from this program:
 //! it runs the test `part` in them, which plays the part that the environment names.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::time::Duration;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Shareable, Status, Text};
 use disruptor_pipeline::{PollError, Poller, TryPublishError, disruptor};
 use progress::within;

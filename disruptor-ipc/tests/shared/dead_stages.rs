@@ -1,14 +1,11 @@
 //! What later stages get from a stage whose process has died.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Filter, Poll, Sequence, disruptor};
 use progress::within;

@@ -1,11 +1,8 @@
 //! Every wait has a deadline, and what it returns leads to the process that was in the way.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::time::Duration;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Error, Late, Observer, Options, Owner, Processes, Ring, Status, Tap, Watch};
 use disruptor_pipeline::{JoinError, Poll, disruptor};
 use progress::within;

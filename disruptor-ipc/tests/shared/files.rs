@@ -1,14 +1,11 @@
 //! Files that a process finds under a ring's name: old ones, damaged ones, and those of other users.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, chown, symlink};
 use std::path::PathBuf;
 use std::thread;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Error, Observer, Options, Processes, Ring, Tap};
 use disruptor_pipeline::{Sequence, disruptor};
 use progress::within;
@@ -97,7 +94,7 @@ fn file_of_another_user_is_used_only_if_that_user_is_trusted() {
     within("another user", || {
         let (folder, options, file) = abandoned();
         if chown(file, Some(USER), None).is_err() {
-            return println!("skipped: only root can give a file to another user");
+            return progress::skip("only root can give a file to another user");
         }
         let _tap = Tap::<u64>::create(&options, 8).expect("it is free");
         chown(folder.path().join("disruptor-tap.numbers"), Some(USER), None).expect("as before");

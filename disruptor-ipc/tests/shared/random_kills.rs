@@ -1,8 +1,5 @@
 //! Kills the processes of a pipeline with stages of every kind at random moments, while events flow. The last
 //! stage lives on, and checks each event. `KILLS=10000` makes the run longer.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{env, process, thread};
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{OnDeath, Options, Processes, Ring, Shareable, Status};
 use disruptor_pipeline::{Filter, Sequence, disruptor};
 use progress::within;

@@ -1,9 +1,9 @@
-//! Other processes for tests: each is the test program again, which runs only its test `part`.
-#![allow(dead_code, reason = "no test program uses everything")]
+//! Other processes for tests: each is the test program again, which runs only a test `part`.
 
 use std::env;
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
+use std::panic::Location;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
@@ -34,9 +34,12 @@ pub(crate) struct Other {
 }
 
 impl Other {
+    /// Starts the test `part` of the caller's module.
+    #[track_caller]
     pub(crate) fn start(part: &str, folder: &Path) -> Self {
+        let module = Path::new(Location::caller().file()).file_stem().expect("a file").display();
         let mut child = Command::new(env::current_exe().expect("this program"))
-            .args(["--exact", "part", "--nocapture", "--test-threads=1", "-q"])
+            .args(["--exact", &format!("{module}::part"), "--nocapture", "--test-threads=1", "-q"])
             .env(PART, part)
             .env(FOLDER, folder)
             .stdin(Stdio::piped())

@@ -1,12 +1,9 @@
 //! A process with several producers dies while one of them writes. Nobody may wait for that event for ever.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes};
 use disruptor_pipeline::{Sequence, disruptor};
 use progress::within;

@@ -1,13 +1,10 @@
 //! An end is final, and it reaches every process.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Sequence, disruptor};
 use progress::within;

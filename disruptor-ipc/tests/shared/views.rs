@@ -1,9 +1,6 @@
 //! Snapshots, metrics and pollers in each process of a pipeline: all see the stages of all processes.
-#![cfg(target_os = "linux")]
 
-mod common;
-
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Options, Processes, Ring, Snapshot};
 use disruptor_pipeline::{Metrics, Monitor, disruptor};
 use progress::within;

@@ -1,13 +1,10 @@
 //! Several producer processes, each with a ring of its own, feed one pipeline. One of them is killed and
 //! restarted again and again.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::sync::mpsc;
 use std::thread;
 
-use common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Options, Processes, Shareable};
 use disruptor_pipeline::{Poller, disruptor};
 use progress::within;

@@ -1,14 +1,11 @@
 //! The settings of a declaration mean the same in several processes as in one. Both ends of each ring are in
 //! this process, each with a mapping and locks of its own.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use common::folder;
+use crate::common::folder;
 use disruptor_ipc::{Elsewhere, Error, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Running, Sequence, SpawnError, disruptor};
 use progress::within;
@@ -30,7 +27,7 @@ fn two_cores() -> Option<[usize; 2]> {
 
 #[test]
 fn each_stage_gets_its_own_core_of_the_list() {
-    let Some(list) = two_cores() else { return println!("skipped: this needs two cores") };
+    let Some(list) = two_cores() else { return progress::skip("this needs two cores") };
     let folder = folder();
     let options = Options::new("pair").folder(folder.path());
     let creator = Pair { first: work, second: Elsewhere }.pipeline().cores(list);

@@ -1,13 +1,10 @@
 //! Observers join and leave while events flow. Most run on threads here: the tap and its readers share
 //! nothing but the file, as processes do.
-#![cfg(target_os = "linux")]
-
-mod common;
 
 use std::thread;
 use std::time::Duration;
 
-use common::LIMIT;
+use crate::common::LIMIT;
 use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, TapFile, Watch};
 use disruptor_pipeline::{Filter, Handler as _, disruptor};
 use progress::within;
@@ -25,7 +22,7 @@ fn event(number: u64) -> Event {
 }
 
 fn place() -> (tempfile::TempDir, Options) {
-    let folder = common::folder();
+    let folder = crate::common::folder();
     let options = Options::new("events").folder(folder.path());
     (folder, options)
 }
@@ -274,8 +271,8 @@ fn tap_that_is_too_large_is_refused() {
 /// Holds back the tap in a process of its own, and reads nothing.
 #[test]
 fn part() {
-    if common::played().is_some() {
-        let watch = Watch::new(common::options("events")).holds_back(progress::LONG);
+    if crate::common::played().is_some() {
+        let watch = Watch::new(crate::common::options("events")).holds_back(progress::LONG);
         let _observer = Observer::<Event>::open(watch).expect("there is a seat");
         println!("ready");
         thread::sleep(progress::LONG);
@@ -287,7 +284,7 @@ fn observer_whose_process_dies_is_left_behind_before_its_limit() {
     within("a dead observer", || {
         let (folder, options) = place();
         let tap = Tap::<Event>::create(&options, 16).expect("it is free");
-        let mut observer = common::Other::start("observer", folder.path());
+        let mut observer = crate::common::Other::start("observer", folder.path());
         assert_eq!(observer.line(), "ready");
         let file = TapFile::open(&options).expect("it is there");
         let publishes = thread::spawn(|| publish_through(tap, 100));

@@ -1,0 +1,15 @@
+//! Tests that can share a process. Those beside this folder need features, or observe their process.
+#![cfg(target_os = "linux")]
+
+mod common;
+mod dead_stages;
+mod ends;
+mod files;
+mod late;
+mod observers;
+mod open_claims;
+mod processes;
+mod random_kills;
+mod settings;
+mod sources;
+mod views;
