@@ -4,25 +4,24 @@
 target=x86_64-unknown-linux-gnu
 export RUSTC_BOOTSTRAP=1
 
-# Prints why a check didn't run, and exits without a failure.
-not_run() {
-  echo "$name: NOT RUN: $1"
-  exit 0
+cannot_run() {
+  echo "$name: can't run: $1" >&2
+  exit 1
 }
 
 # Compiles and runs a program with a known fault. If the sanitizer doesn't report it, the sanitizer doesn't
 # work on this machine, and finding nothing would prove nothing.
 works() {
   local kind=$1 program=$2 words=$3
-  [ "$(rustc -vV | sed -n 's/host: //p')" = "$target" ] || not_run "this machine is no $target"
+  [ "$(rustc -vV | sed -n 's/host: //p')" = "$target" ] || cannot_run "this machine is no $target"
   built=$(mktemp -d)
   trap 'rm -rf "$built"' EXIT
   if ! rustc --edition 2024 -Copt-level=1 -Zsanitizer="$kind" -Cunsafe-allow-abi-mismatch=sanitizer \
     -o "$built/seeded" "ci/seeded/$program" 2>"$built/why"; then
-    not_run "the toolchain has no $kind sanitizer: $(head -n 1 "$built/why")"
+    cannot_run "the toolchain has no $kind sanitizer: $(head -n 1 "$built/why")"
   fi
   if "$built/seeded" >"$built/said" 2>&1 || ! grep -q "$words" "$built/said"; then
-    not_run "the seeded fault of ci/seeded/$program is not reported here: $(head -n 1 "$built/said")"
+    cannot_run "the seeded fault of ci/seeded/$program is not reported here: $(head -n 1 "$built/said")"
   fi
   echo "$name: the seeded fault of ci/seeded/$program is reported"
 }
