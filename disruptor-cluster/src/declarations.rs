@@ -8,7 +8,7 @@ use async_nats::jetstream::kv::{Config, CreateErrorKind, Operation, Store};
 use futures_util::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
-use crate::replication::log_name;
+use crate::provision::log_name;
 use crate::{Cluster, Error};
 
 /// What all nodes know about a pipeline.

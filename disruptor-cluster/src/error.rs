@@ -25,19 +25,51 @@ pub enum Error {
         reason: &'static str,
     },
     /// The file with a copy's place can't be used.
-    #[error("cannot use {}: {reason}; free the disk, or remove the pipeline's directory to copy it again", path.display())]
+    #[error("cannot use {}: {reason}; free the disk, or move the pipeline's directory away to replicate it again", path.display())]
     Place {
         /// The file.
         path: PathBuf,
         /// The system's error.
         reason: String,
     },
-    /// The NATS servers have less of the log than this copy.
+    /// The log in NATS doesn't continue this replica's history.
     #[error(
-        "the NATS servers lack records that this copy has: they are still catching up, or have lost their \
-         data; see docs/replication.md, \"When all NATS data is lost\""
+        "the log in NATS was lost, rolled back or forked; the servers rebuild it from their replicas, see \
+         docs/replication.md, \"When all NATS data is lost\""
     )]
     Log,
+    /// Too few replicas answer to acknowledge events, or to tell which has the longest history.
+    #[error(
+        "too few replicas answer; start the servers {}. If they are lost for good, run `disruptor cluster \
+         resolve {pipeline}` on the server with the most events",
+        missing.join(", ")
+    )]
+    NoQuorum {
+        /// The name of the pipeline.
+        pipeline: String,
+        /// The nodes that don't answer.
+        missing: Vec<String>,
+    },
+    /// Two replicas have acknowledged different events under the same sequence.
+    #[error(
+        "the replicas on `{}` and `{}` have different acknowledged events from sequence {from} on; run \
+         `disruptor cluster resolve {pipeline}` on the server whose events are to stay",
+        nodes[0], nodes[1]
+    )]
+    Diverged {
+        /// The name of the pipeline.
+        pipeline: String,
+        /// The two nodes.
+        nodes: [String; 2],
+        /// The first sequence that differs.
+        from: disruptor_engine::Sequence,
+    },
+    /// This node can't run the pipeline now, so it doesn't lead.
+    #[error("this server can't run the pipeline: {reason}")]
+    Unfit {
+        /// What the stream or its [host](crate::replication::Host::problem) reports.
+        reason: String,
+    },
     /// The log no longer has events that this copy needs, and no leader has answered with them.
     #[error("this copy lacks events from {next} on, and no leader sends them; start a node that has them")]
     Gap {

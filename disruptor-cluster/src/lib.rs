@@ -8,6 +8,7 @@ mod cluster;
 mod declarations;
 mod error;
 pub mod membership;
+mod provision;
 pub mod replication;
 mod settings;
 

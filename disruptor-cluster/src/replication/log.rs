@@ -14,7 +14,7 @@ use std::time::Duration;
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::publish::PublishAck;
-use async_nats::jetstream::stream::{Config, DirectGetErrorKind, PeerInfo, StorageType, Stream};
+use async_nats::jetstream::stream::{DirectGetErrorKind, PeerInfo, Stream};
 use async_nats::jetstream::{Context, stream};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -22,7 +22,8 @@ use futures_util::stream::FuturesUnordered;
 
 use super::record::Record;
 use crate::cluster::Disconnects;
-use crate::{Cluster, Error, Settings};
+use crate::provision::log_subject;
+use crate::{Cluster, Error};
 
 /// The header with the epoch of the leader that wrote a record. Records of older versions have none.
 const EPOCH: &str = "Disruptor-Epoch";
@@ -79,33 +80,8 @@ impl Entry<Bytes> {
 impl Log {
     /// Opens the log of a pipeline, or creates it.
     pub(crate) async fn open(cluster: &Cluster, pipeline: &str, id: u64) -> Result<Self, Error> {
-        let (context, settings) = (cluster.context(), cluster.settings());
-        let subject = format!("disruptor.{}.{pipeline}.log.{id}", settings.cluster);
-        let config = Config {
-            name: log_name(settings, pipeline, id),
-            description: Some(format!("the replicated pipeline `{pipeline}`")),
-            subjects: vec![subject.clone()],
-            max_bytes: i64::try_from(settings.keep).unwrap_or(i64::MAX),
-            storage: StorageType::File,
-            num_replicas: cluster.replicas(),
-            allow_direct: true,
-            deny_delete: true,
-            ..Config::default()
-        };
-        let stream = match context.get_stream(&config.name).await {
-            // Only upwards, so that nodes with different settings don't take turns at removing records.
-            Ok(stream) if (0..config.max_bytes).contains(&stream.cached_info().config.max_bytes) => {
-                let larger = Config { max_bytes: config.max_bytes, ..stream.cached_info().config.clone() };
-                let enlarged = context.update_stream(larger).await;
-                enlarged.map_err(|error| Error::nats("enlarge the log to `keep`", error))?;
-                stream
-            }
-            Ok(stream) => stream,
-            Err(_) => context
-                .get_or_create_stream(config)
-                .await
-                .map_err(|error| Error::nats("open the log", error))?,
-        };
+        let stream = cluster.provision_log(pipeline, id).await?;
+        let (context, subject) = (cluster.context(), log_subject(cluster.settings(), pipeline, id));
         Ok(Self { context: context.clone(), stream, subject, disconnects: cluster.disconnects().clone() })
     }
 
@@ -228,9 +204,4 @@ fn read(message: StreamMessage) -> Entry<Bytes> {
 /// Whether another record came before.
 pub(crate) fn is_overtaken(error: &PublishError) -> bool {
     error.kind() == PublishErrorKind::WrongLastSequence
-}
-
-/// Returns the name of a pipeline's log in JetStream.
-pub(crate) fn log_name(settings: &Settings, pipeline: &str, id: u64) -> String {
-    format!("disruptor-{}-{pipeline}-{id}", settings.cluster)
 }

@@ -32,7 +32,6 @@ use disruptor_engine::{Options, Sequence, Stream};
 use tokio::sync::{mpsc, watch};
 
 use crate::{Cluster, Error};
-pub(crate) use log::log_name;
 use node::Node;
 pub use stage::Replicate;
 
