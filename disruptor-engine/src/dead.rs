@@ -73,16 +73,36 @@ impl DeadLetters {
             payload.extend(text.as_bytes());
         }
         payload.extend(stored);
-        let id = format!("{consumer}/{sequence}");
+        self.publish(Message::new(&payload).id(&format!("{consumer}/{sequence}"))).map(drop)
+    }
+
+    /// Adds a letter as another replica has stored it, unless it is here. Returns its number here.
+    pub(crate) fn add_stored(&self, stored: &[u8]) -> Result<Sequence, Error> {
+        let damaged = || Error::Damaged {
+            path: self.stream.directory().to_owned(),
+            reason: "a replicated dead letter can't be read",
+        };
+        self.publish(Event::decode(0, stored).ok_or_else(damaged)?.message())
+    }
+
+    /// Returns the letters from this number on as they are stored, up to about `max_bytes`.
+    pub(crate) fn stored(&self, from: Sequence, max_bytes: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
+        let (mut letters, mut bytes) = (Vec::new(), 0);
+        let mut consumer = self.stream.consumer(Start::At(from));
+        while bytes < max_bytes && consumer.try_next()?.is_some() {
+            let stored = consumer.batch.get(consumer.next - 1).expect("it was just read");
+            bytes += stored.len();
+            letters.push(stored.to_vec());
+        }
+        Ok(letters)
+    }
+
+    fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
         let failed = |error: String| {
             Error::io("add a dead letter to", self.stream.directory())(std::io::Error::other(error))
         };
-        let receipt = self.stream.publisher().publish(Message::new(&payload).id(&id));
-        receipt
-            .map_err(|error| failed(error.to_string()))?
-            .wait()
-            .map_err(|error| failed(error.to_string()))?;
-        Ok(())
+        let receipt = self.stream.publisher().publish(message).map_err(|error| failed(error.to_string()))?;
+        receipt.wait().map_err(|error| failed(error.to_string()))
     }
 
     /// Returns the number of dead letters.

@@ -26,6 +26,7 @@ mod dead;
 mod envelope;
 mod error;
 mod files;
+mod notes;
 mod options;
 mod publisher;
 mod reader;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::dynamic::{DynamicProducer, Many};
@@ -118,6 +119,8 @@ impl Publisher {
         let mut ids = None;
         let mut new_ids: Vec<(&str, usize)> = Vec::new();
         let mut known = None;
+        // Relaxed: the limit guards no other data.
+        let most = core.max_event_bytes.load(Ordering::Relaxed);
         for message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
@@ -129,7 +132,7 @@ impl Publisher {
             }
             let begun = stored.len();
             message.encode(now, stored)?;
-            let (bytes, most) = (stored.len() - begun, core.options.max_event);
+            let bytes = stored.len() - begun;
             if bytes > most {
                 return Err(PublishError::TooLarge { bytes, most });
             }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Progress, SavedState, Source};
 
-use super::record::{Record, StatePart};
+use super::record::{Extension, Record, StatePart};
 use crate::Error;
 
 /// The most bytes that a consumer's progress has beside its name and outcomes.
@@ -17,21 +17,36 @@ pub(super) struct Backlog {
     records: VecDeque<Record>,
     /// The consumers whose last state was too large for the log, with its bytes.
     too_large: BTreeMap<String, u64>,
+    /// The number of the next dead letter.
+    dead_letters: Sequence,
 }
 
 impl Backlog {
+    /// Creates the backlog for a log that has this many of the leader's dead letters.
+    pub(super) fn new(dead_letters: Sequence) -> Self {
+        Self { dead_letters, ..Self::default() }
+    }
+
     /// Adds what is new, in records of at most about `size` bytes, for a log that keeps `keep` bytes.
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
+        let removed = source.removed_consumers().into_iter();
+        self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
         let progress = source.progress(source.next_sequence(), size / 2);
         // States go first: a copy that has a position then has the state that was saved before it.
         for state in source.new_states()? {
-            self.add_state(&state, size, keep);
+            self.add_state(state, size, keep);
+        }
+        // So do dead letters, because no later leader handles their events again.
+        for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
+            let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
+            self.records.extend(split(&whole(letter), size).map(dead_letter));
+            self.dead_letters += 1;
         }
         self.add_progress(progress, size);
         Ok(())
     }
 
-    fn add_state(&mut self, state: &SavedState, size: usize, keep: u64) {
+    fn add_state(&mut self, state: SavedState, size: usize, keep: u64) {
         let total = state.bytes.len();
         // A larger one would push events out of the log before standbys have read them.
         if total as u64 > keep / 4 {
@@ -39,15 +54,7 @@ impl Backlog {
             return;
         }
         self.too_large.remove(&state.consumer);
-        self.records.extend((0..total.max(1)).step_by(size).map(|offset| {
-            Record::State(StatePart {
-                consumer: state.consumer.clone(),
-                next: state.next,
-                offset,
-                total,
-                bytes: state.bytes[offset..total.min(offset + size)].to_vec(),
-            })
-        }));
+        self.records.extend(split(&whole(state), size).map(Record::State));
     }
 
     fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
@@ -74,9 +81,21 @@ impl Backlog {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }
 
-    /// Returns a lost record to the front of the backlog.
-    pub(super) fn put_back(&mut self, record: Record) {
-        self.records.push_front(record);
+    /// Returns a lost record to the front of the backlog. If it has more than about `size` bytes, because NATS
+    /// has lowered its limit, it becomes several.
+    pub(super) fn put_back(&mut self, record: Record, size: usize) {
+        let smaller: Vec<_> = match record {
+            Record::State(part) => split(&part, size).map(Record::State).collect(),
+            Record::Extension(Extension::DeadLetter(part)) => split(&part, size).map(dead_letter).collect(),
+            Record::Progress(consumers) => {
+                let mut again = Self::default();
+                let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
+                again.add_progress(parts.collect(), size);
+                again.records.into()
+            }
+            other => vec![other],
+        };
+        smaller.into_iter().rev().for_each(|record| self.records.push_front(record));
     }
 
     /// Returns why a state isn't copied.
@@ -84,6 +103,24 @@ impl Backlog {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
     }
+}
+
+fn whole(SavedState { consumer, next, bytes }: SavedState) -> StatePart {
+    StatePart { consumer, next, offset: 0, total: bytes.len(), bytes }
+}
+
+fn split(part: &StatePart, size: usize) -> impl Iterator<Item = StatePart> {
+    let length = part.bytes.len();
+    (0..length.max(1)).step_by(size).map(move |from| StatePart {
+        consumer: part.consumer.clone(),
+        offset: part.offset + from,
+        bytes: part.bytes[from..length.min(from + size)].to_vec(),
+        ..*part
+    })
+}
+
+fn dead_letter(part: StatePart) -> Record {
+    Record::Extension(Extension::DeadLetter(part))
 }
 
 #[cfg(test)]

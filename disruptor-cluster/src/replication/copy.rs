@@ -1,143 +1,194 @@
-//! Writes records and snapshots into the stream of a standby.
+//! Writes records into the stream of a standby.
 
-use disruptor_engine::Sequence;
-use disruptor_engine::replica::{Batch, Replica, SavedState};
+use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
+use disruptor_engine::{Sequence, Stream};
 
 use super::node::Next;
 use super::place::Place;
-use super::record::{Record, StatePart, fill};
+use super::record::{Extension, Leader, Record, StatePart, fill};
 use super::snapshot::Snapshot;
-use super::talk::{Ask, Talk};
+use super::stamp::Stamp;
+use super::term::History;
 use crate::Error;
 
 /// The stream of a standby, with its place in the log.
 pub(super) struct StreamCopy<'a> {
+    pub(super) stream: &'a Stream,
+    pub(super) source: &'a mut Source,
     pub(super) replica: Replica,
     pub(super) place: &'a mut Place,
+    pub(super) is_quorum: bool,
     /// The snapshot whose events are being copied.
-    snapshot: Option<Snapshot>,
-    /// The parts of a saved state that have come so far.
-    state: SavedState,
+    pub(super) snapshot: Option<Snapshot>,
+    /// The parts of a saved state or dead letter that have come so far.
+    parts: SavedState,
     batch: Batch,
 }
 
+/// What became of a record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Taken {
+    Yes,
+    /// It doesn't continue this replica's history. Only a leader can tell which events stay.
+    Foreign,
+    /// The files must be changed first.
+    After(Next),
+}
+
 impl<'a> StreamCopy<'a> {
-    pub(super) fn new(replica: Replica, place: &'a mut Place) -> Self {
+    pub(super) fn new(
+        stream: &'a Stream,
+        source: &'a mut Source,
+        place: &'a mut Place,
+        is_quorum: bool,
+    ) -> Result<Self, Error> {
+        let replica = Replica::new(stream)?;
         // An interrupted cut has removed too many events.
         if replica.next_sequence() < place.next {
             (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
         }
-        Self { replica, place, snapshot: None, state: SavedState::default(), batch: Batch::default() }
+        // A stream that wasn't replicated so far: no log has its events.
+        place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
+        let (parts, batch) = Default::default();
+        Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
     }
 
-    /// Takes the next record, which [counts](Place::counts). Returns what to do if that isn't possible yet.
-    pub(super) fn take(&mut self, record: &Record) -> Result<Option<Next>, Error> {
-        let next = self.replica.next_sequence();
-        let is_own = matches!(record, Record::Leader(leader) if leader.instance == self.place.instance);
-        if record.needs() > if is_own { next } else { self.place.next } {
-            // The leader's retention has removed events that never reached the log.
-            self.place.needs_snapshot = true;
-            return Ok(Some(Next::Open));
+    pub(super) fn history(&self) -> History {
+        History { ballot: self.place.rank(), end: self.replica.next_sequence() }
+    }
+
+    /// Returns the sequence below which events are known to be acknowledged with the promise to keep them.
+    pub(super) fn promised(&self) -> Sequence {
+        if self.is_quorum { self.stream.committed() } else { 0 }
+    }
+
+    /// Takes the next record, which [counts](Place::counts).
+    pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
+        let is_own = match record {
+            Record::Leader(leader) => leader.instance == self.place.instance,
+            _ => self.place.is_leader(),
+        };
+        // Events bypass the log if they are too large for it, or if retention has removed them before.
+        let has_gap = record.needs() > if is_own { self.replica.next_sequence() } else { self.place.next };
+        if has_gap || !self.place.is_continued_by(stamp) {
+            return Ok(Taken::Foreign);
         }
-        match record {
-            Record::Events { first, lengths, bytes } => self.append(*first, lengths, bytes)?,
-            Record::Leader(leader) => {
-                let stays = self.place.leader.as_ref().is_some_and(|last| last.instance == leader.instance);
-                if next > leader.next && !is_own && !stays {
-                    return Ok(Some(Next::Cut(leader.next)));
-                }
+        let taken = match record {
+            Record::Events { first, lengths, bytes } => self.take_events(*first, lengths, bytes)?,
+            Record::Leader(leader) => self.check_leader(leader, stamp, is_own),
+            other => self.take_consumers(other).map(|()| Taken::Yes)?,
+        };
+        if taken == Taken::Yes {
+            self.place.pass(record, stamp);
+        }
+        Ok(taken)
+    }
+
+    /// Sees whether this replica has events that a new leader doesn't have.
+    fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
+        let end = match stamp.term() {
+            Some(term) if term.id == self.place.term_id() => return Taken::Yes,
+            Some(term) if term.is_rebuild || self.is_quorum && !term.admits(self.history()) => {
+                return Taken::Foreign;
             }
+            Some(term) => term.basis.end,
+            None if is_own || self.place.leader.as_ref().is_some_and(|it| it.instance == leader.instance) => {
+                return Taken::Yes;
+            }
+            None => leader.next,
+        };
+        // If this replica reads old records again, the events that it has promised to keep come later.
+        let end = end.max(self.promised());
+        if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
+    }
+
+    /// Compares the events that this replica has, and appends the others.
+    pub(super) fn take_events(
+        &mut self,
+        first: Sequence,
+        lengths: &[u32],
+        bytes: &[u8],
+    ) -> Result<Taken, Error> {
+        let next = self.replica.next_sequence();
+        if first < next {
+            let mut theirs = Batch::default();
+            fill(&mut theirs, first, lengths, bytes, first);
+            match self.first_difference(&theirs)? {
+                Some(sequence) if sequence < self.promised() => return Ok(Taken::Foreign),
+                Some(sequence) => return Ok(Taken::After(Next::Cut(sequence))),
+                None => {}
+            }
+        }
+        fill(&mut self.batch, first, lengths, bytes, next);
+        if !self.batch.ends().is_empty() {
+            self.replica.append(&self.batch)?;
+        }
+        Ok(Taken::Yes)
+    }
+
+    /// Returns the first of these events for which this replica has another one.
+    pub(super) fn first_difference(&mut self, theirs: &Batch) -> Result<Option<Sequence>, Error> {
+        self.sync()?;
+        self.source.read_stored(theirs.first()..theirs.end(), &mut self.batch, usize::MAX)?;
+        let own = &self.batch;
+        Ok((own.first()..own.end()).find(|sequence| own.get(*sequence) != theirs.get(*sequence)))
+    }
+
+    /// Waits until all events are on the disk.
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        self.replica.wait(self.replica.next_sequence()).map_err(|error| Error::Unfit {
+            reason: self.stream.unavailable().unwrap_or_else(|| error.to_string()),
+        })
+    }
+
+    fn take_consumers(&mut self, record: &Record) -> Result<(), Error> {
+        match record {
             Record::Progress(consumers) => {
                 for progress in consumers {
                     self.replica.apply(&progress.clone().into())?;
                 }
             }
-            Record::State(part) => self.take_state(part)?,
-            Record::Handover { .. } => {}
-        }
-        self.place.pass(record);
-        Ok(None)
-    }
-
-    /// Appends those of the events that this copy lacks.
-    fn append(&mut self, first: Sequence, lengths: &[u32], bytes: &[u8]) -> Result<(), Error> {
-        fill(&mut self.batch, first, lengths, bytes, self.replica.next_sequence());
-        if !self.batch.ends().is_empty() {
-            self.replica.append(&self.batch)?;
+            // A leader reads its own records again after a crash. It may have saved a newer state since, and
+            // retention may have removed the events in between.
+            Record::State(part)
+                if self.place.is_leader() && self.replica.saved_up_to(&part.consumer) >= Some(part.next) => {}
+            Record::State(part) => {
+                if let Some(state) = self.assemble(part) {
+                    self.replica.save_state(&state)?;
+                }
+            }
+            Record::Extension(Extension::DeadLetter(part)) => {
+                if let Some(letter) = self.assemble(part) {
+                    self.add_dead_letter(&letter.bytes)?;
+                }
+            }
+            Record::Extension(Extension::Removed(consumer)) if !self.place.is_leader() => {
+                self.replica.remove_consumer(consumer)?;
+            }
+            Record::Extension(_) | Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => {}
         }
         Ok(())
     }
 
-    fn take_state(&mut self, part: &StatePart) -> Result<(), Error> {
-        // A leader reads its own records again after a crash. It may have saved a newer state since, and
-        // retention may have removed the events in between.
-        if self.place.is_leader() && self.replica.saved_up_to(&part.consumer) >= Some(part.next) {
-            return Ok(());
+    pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
+        // Behind a letter that only this replica has, all are sent again when it leads.
+        if self.replica.add_dead_letter(stored)? == self.place.dead_letters {
+            self.place.dead_letters += 1;
         }
+        Ok(())
+    }
+
+    /// Adds a part, and returns the whole after the last one.
+    fn assemble(&mut self, part: &StatePart) -> Option<SavedState> {
         if part.offset == 0 {
-            self.state = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
+            self.parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
         }
-        // A copy that has missed the first parts keeps the state before, and the events since.
-        let SavedState { consumer, next, bytes } = &mut self.state;
-        if (&*consumer, *next, bytes.len()) == (&part.consumer, part.next, part.offset) {
-            bytes.extend_from_slice(&part.bytes);
-            if bytes.len() == part.total {
-                self.replica.save_state(&std::mem::take(&mut self.state))?;
-            }
+        // A replica that has missed the first parts keeps the state before, and the events since.
+        let SavedState { consumer, next, bytes } = &mut self.parts;
+        if (&*consumer, *next, bytes.len()) != (&part.consumer, part.next, part.offset) {
+            return None;
         }
-        Ok(())
-    }
-
-    /// Takes one step towards a snapshot of the leader. Returns what to do if the files must be changed first.
-    pub(super) async fn catch_up(&mut self, talk: &Talk) -> Result<Option<Next>, Error> {
-        let from = self.place.next;
-        let gap = || Error::Gap { next: from };
-        let Some(snapshot) = self.snapshot.take() else {
-            // A former leader may answer with less than this copy has.
-            let is_ahead = |snapshot: &Snapshot| snapshot.log >= self.place.log && snapshot.next >= from;
-            let snapshot = Snapshot::fetch(talk).await.filter(is_ahead).ok_or_else(gap)?;
-            self.place.needs_snapshot = true;
-            if self.replica.next_sequence() > from {
-                // The log no longer shows whether these events were ever in it.
-                return Ok(Some(Next::Cut(from)));
-            }
-            self.replica.add_timers(&snapshot.timers)?;
-            self.place.leader.clone_from(&snapshot.leader);
-            self.snapshot = Some(snapshot);
-            return Ok(None);
-        };
-        if from == snapshot.next {
-            return self.finish(snapshot).map(|()| None);
-        }
-        let answer = talk.ask(&Ask::Events { from }).await.ok_or_else(gap)?;
-        let Record::Events { first, mut lengths, bytes } = Record::decode(&answer)? else {
-            return Err(gap());
-        };
-        if first > from && first <= snapshot.next {
-            self.place.next = first;
-            return Ok(Some(Next::Anew(first)));
-        }
-        if first != from || lengths.is_empty() {
-            return Err(gap());
-        }
-        lengths.truncate((snapshot.next - from) as usize);
-        self.append(first, &lengths, &bytes)?;
-        self.place.next = self.replica.next_sequence();
-        self.snapshot = Some(snapshot);
-        Ok(None)
-    }
-
-    /// Takes the rest of a snapshot whose events are here.
-    fn finish(&mut self, snapshot: Snapshot) -> Result<(), Error> {
-        for (consumer, next, bytes) in snapshot.states {
-            self.replica.save_state(&SavedState { consumer, next, bytes })?;
-        }
-        for progress in snapshot.progress {
-            self.replica.apply(&progress.into())?;
-        }
-        self.place.log = snapshot.log;
-        self.place.is_interrupted = snapshot.is_interrupted;
-        self.place.needs_snapshot = false;
-        Ok(())
+        bytes.extend_from_slice(&part.bytes);
+        (bytes.len() == part.total).then(|| std::mem::take(&mut self.parts))
     }
 }

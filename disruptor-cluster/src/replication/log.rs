@@ -9,24 +9,24 @@
 //! leader sends only one record for each number in an epoch.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::context::{PublishError, PublishErrorKind};
+use async_nats::jetstream::context::{PublishError, PublishErrorKind, RequestErrorKind};
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::publish::PublishAck;
-use async_nats::jetstream::stream::{DirectGetErrorKind, PeerInfo, Stream};
-use async_nats::jetstream::{Context, stream};
+use async_nats::jetstream::stream;
+use async_nats::jetstream::stream::{DirectGetErrorKind, PeerInfo, RawMessageErrorKind, Stream};
+use async_nats::{HeaderMap, Subscriber};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
+use super::place::Place;
 use super::record::Record;
-use crate::cluster::Disconnects;
+use super::stamp::Stamp;
 use crate::provision::log_subject;
 use crate::{Cluster, Error};
-
-/// The header with the epoch of the leader that wrote a record. Records of older versions have none.
-const EPOCH: &str = "Disruptor-Epoch";
 
 /// The time after which a request to JetStream has failed.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -49,50 +49,65 @@ pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<PublishAck, PublishE
 /// The log of one replicated stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
-    context: Context,
+    cluster: Arc<Cluster>,
+    pipeline: String,
+    id: u64,
     stream: Stream,
     subject: String,
-    disconnects: Disconnects,
+}
+
+/// A record that isn't decoded yet, so that those that are read ahead stay small.
+#[derive(Debug)]
+pub(crate) struct Stored {
+    message: Bytes,
+    pub(crate) stamp: Stamp,
+}
+
+impl Stored {
+    pub(crate) fn new(message: Bytes, headers: &HeaderMap) -> Self {
+        Self { message, stamp: Stamp::read(headers) }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.message.len()
+    }
+
+    /// Decodes the record. One that was damaged in NATS counts as lost, since the replicas have its content.
+    pub(crate) fn decode(&self) -> Result<Record, Error> {
+        if self.stamp.fits(&self.message) { Record::decode(&self.message) } else { Err(Error::Log) }
+    }
 }
 
 /// What the log has under a number.
 #[derive(Debug)]
-pub(crate) enum Entry<R = Record> {
-    /// A record, and the epoch of its leader if it says so.
-    Record(R, Option<u64>),
+pub(crate) enum Entry {
+    Record(Stored),
     /// It hasn't come yet.
     Next,
-    /// Retention has removed it.
+    /// Retention has removed it, or NATS has lost it.
     Removed,
-}
-
-impl Entry<Bytes> {
-    /// Decodes the record. This is a step of its own, so that records that are read ahead stay small.
-    pub(crate) fn decode(self) -> Result<Entry, Error> {
-        Ok(match self {
-            Self::Record(message, epoch) => Entry::Record(Record::decode(&message)?, epoch),
-            Self::Next => Entry::Next,
-            Self::Removed => Entry::Removed,
-        })
-    }
 }
 
 impl Log {
     /// Opens the log of a pipeline, or creates it.
-    pub(crate) async fn open(cluster: &Cluster, pipeline: &str, id: u64) -> Result<Self, Error> {
+    pub(crate) async fn open(cluster: &Arc<Cluster>, pipeline: &str, id: u64) -> Result<Self, Error> {
         let stream = cluster.provision_log(pipeline, id).await?;
-        let (context, subject) = (cluster.context(), log_subject(cluster.settings(), pipeline, id));
-        Ok(Self { context: context.clone(), stream, subject, disconnects: cluster.disconnects().clone() })
+        let subject = log_subject(cluster.settings(), pipeline, id);
+        Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), id, stream, subject })
     }
 
-    /// Sends a record of the leader with this epoch. It must follow the one with the number `after`.
-    pub(crate) async fn append(&self, record: Bytes, epoch: u64, after: u64) -> Result<Answer, Error> {
-        let message = PublishMessage::build()
-            .payload(record)
-            .header(EPOCH, epoch.to_string().as_str())
-            .expected_last_sequence(after);
-        let disconnect = self.disconnects.next();
-        let sent = self.context.send_publish(self.subject.clone(), message).await;
+    /// Returns the records that leaders send from now on, whether or not JetStream accepts them.
+    pub(crate) async fn overhear(&self) -> Result<Subscriber, Error> {
+        let sent = self.cluster.client().subscribe(self.subject.clone()).await;
+        sent.map_err(|error| Error::nats("listen to the leader", error))
+    }
+
+    /// Sends a record. It must follow the one with the number `after`.
+    pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<Answer, Error> {
+        let message =
+            PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
+        let disconnect = self.cluster.disconnects().next();
+        let sent = self.cluster.context().send_publish(self.subject.clone(), message).await;
         let answer = sent.map_err(|error| Error::nats("write to the log", error))?.into_future();
         Ok(Box::pin(async {
             tokio::select! {
@@ -103,7 +118,7 @@ impl Log {
     }
 
     /// Returns the record with this number, which is known to be written.
-    pub(crate) async fn get(&self, number: u64) -> Result<Entry<Bytes>, Error> {
+    pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
         for _ in 0..MISSES {
             match self.ask("read the log", SHORT_PATIENCE, self.stream.direct_get(number)).await {
                 Ok(Ok(message)) => return Ok(read(message)),
@@ -119,7 +134,7 @@ impl Log {
 
     /// Returns the record with this number as the server that leads the log has it. The record before it
     /// must have been there.
-    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry<Bytes>, Error> {
+    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?;
         if state.last_sequence + 1 < number {
             return Err(Error::Log);
@@ -131,7 +146,22 @@ impl Log {
             return Ok(Entry::Next);
         }
         let message = self.ask("read the log", PATIENCE, self.stream.get_raw_message(number)).await?;
-        message.map(read).map_err(|error| Error::nats("read the log", error))
+        match message {
+            Ok(message) => Ok(read(message)),
+            Err(error) if matches!(error.kind(), RawMessageErrorKind::NoMessageFound) => Ok(Entry::Removed),
+            Err(error) => Err(Error::nats("read the log", error)),
+        }
+    }
+
+    /// Returns the number of the last record, and whether the log still has what a replica has read of it.
+    pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
+        let last = self.last().await?;
+        // Otherwise, the next record that counts shows it.
+        if last == place.log && place.checksum.is_some() && !place.is_interrupted {
+            let entry = self.get_surely(last).await?;
+            return Ok((last, matches!(entry, Entry::Record(it) if it.stamp.checksum() == place.checksum)));
+        }
+        Ok((last, last >= place.log))
     }
 
     /// Lets another server lead the log if this one does. Only that server's loss would stop all writes, for 4
@@ -143,7 +173,7 @@ impl Log {
         let Some(other) = other.filter(|_| cluster.leader.as_deref() == Some(server)) else { return Ok(()) };
         let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
         let wish = serde_json::json!({"placement": {"preferred": other.name}});
-        let answer: Result<serde_json::Value, _> = self.context.request(subject, &wish).await;
+        let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;
         answer.map_err(|error| Error::nats("move the log's leader", error))?;
         // Until the next one leads, records would get lost.
         while self.info().await.ok().and_then(|info| info.cluster?.leader).is_none_or(|now| now == server) {
@@ -178,7 +208,13 @@ impl Log {
             }
         };
         let info = self.ask("look at the log", PATIENCE, ask_again).await?;
-        info.map_err(|error| Error::nats("look at the log", error))
+        match info {
+            // JetStream has responded, but not with the log: it has lost it.
+            Err(error) if error.kind() == RequestErrorKind::Other => {
+                Ok(self.cluster.provision_log(&self.pipeline, self.id).await?.cached_info().clone())
+            }
+            info => info.map_err(|error| Error::nats("look at the log", error)),
+        }
     }
 
     /// Waits for an answer for this long, or until the connection ends.
@@ -188,7 +224,7 @@ impl Log {
         limit: Duration,
         answer: impl Future<Output = T>,
     ) -> Result<T, Error> {
-        let disconnect = self.disconnects.next();
+        let disconnect = self.cluster.disconnects().next();
         tokio::select! {
             answer = tokio::time::timeout(limit, answer) => answer.map_err(|late| Error::nats(what, late)),
             () = disconnect => Err(Error::nats(what, "the connection has ended")),
@@ -196,9 +232,8 @@ impl Log {
     }
 }
 
-fn read(message: StreamMessage) -> Entry<Bytes> {
-    let epoch = message.headers.get(EPOCH).and_then(|epoch| epoch.as_str().parse().ok());
-    Entry::Record(message.payload, epoch)
+fn read(message: StreamMessage) -> Entry {
+    Entry::Record(Stored::new(message.payload, &message.headers))
 }
 
 /// Whether another record came before.

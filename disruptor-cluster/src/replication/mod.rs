@@ -2,27 +2,36 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `log`, `record` | the replicated log in JetStream, and its format |
+//! | `log`, `record`, `stamp` | the replicated log in JetStream, its records, and their checksums |
 //! | `node` | opens the stream, follows, leads, and begins again when another node leads |
 //! | `standby`, `leader` | the two roles |
-//! | `copy` | writes what a standby reads into its stream |
+//! | `term`, `election`, `voters` | the replicas' own disks as a check on JetStream |
+//! | `copy`, `recent` | writes what a standby reads into its stream |
 //! | `backlog` | what consumers have done and saved, until the leader sends it |
-//! | `snapshot` | what a copy needs to begin in the middle of the log |
+//! | `join`, `snapshot` | how a replica begins in the middle of the log |
 //! | `place` | what a node still knows after a restart |
+//! | `aside` | keeps replicas that are in the way |
 //! | `stage` | a stream as a stage of a declared pipeline |
 //! | `talk` | what nodes tell each other beside the log |
 
+mod aside;
 mod backlog;
 mod copy;
+mod election;
+mod join;
 mod leader;
 mod log;
 mod node;
 mod place;
+mod recent;
 mod record;
 mod snapshot;
 mod stage;
+mod stamp;
 mod standby;
 mod talk;
+mod term;
+mod voters;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,6 +41,7 @@ use disruptor_engine::{Options, Sequence, Stream};
 use tokio::sync::{mpsc, watch};
 
 use crate::{Cluster, Error};
+pub use aside::{move_aside, moved_aside};
 use node::Node;
 pub use stage::Replicate;
 
@@ -43,7 +53,8 @@ pub const REPLICATE: &str = "replicate";
 pub enum Consistency {
     /// Once it is on the leader's disk. Copies follow, and a failover can lose the last events.
     Async,
-    /// Once most of the NATS servers have it, too. A failover loses nothing that was committed.
+    /// Once it is in the log, and on the disks of a majority of the [voters](Details::voters). A failover
+    /// loses nothing that was committed.
     #[default]
     Quorum,
 }
@@ -60,11 +71,20 @@ pub trait Host: Send + 'static {
     /// Takes the stream, which is a copy for now. This is called again after each [`release`](Self::release).
     fn follow(&mut self, stream: Stream);
 
-    /// Begins to lead: publishers work, and stages can start.
+    /// Begins to lead: the events of earlier leaders are committed, publishers work, and stages can start.
     fn lead(&mut self);
 
     /// Drops every handle of the stream, because its files must be changed or the node ends.
     fn release(&mut self);
+
+    /// Returns why the program can't use the stream that it was given. Its node then doesn't lead, and gives
+    /// it the stream again after a while.
+    fn problem(&self) -> Option<String> {
+        None
+    }
+
+    /// Takes a line for the program's log: a change of role or of voters, or events that were moved aside.
+    fn log(&mut self, _line: &str) {}
 }
 
 /// What a node does for a stream.
@@ -113,11 +133,28 @@ impl Status {
     }
 }
 
+/// What [`Status`] doesn't say about a replicated stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Details {
+    /// The nodes of which a majority must have an event on disk before it is committed under
+    /// [`Quorum`](Consistency::Quorum). A replica becomes one when it has caught up.
+    pub voters: Vec<String>,
+    /// How often this node has seen another node take the lead, or has taken it over itself.
+    pub failovers: u64,
+    /// Whether this replica works, and knows a leader that takes events.
+    pub is_available: bool,
+    /// What an operator should look at, although events are taken.
+    pub warning: Option<String>,
+    is_resolving: bool,
+}
+
 /// A replicated stream of this node. Dropping it ends it at once, without a handover.
 #[derive(Debug)]
 pub struct Replication {
     commands: mpsc::Sender<Command>,
     status: watch::Receiver<Status>,
+    details: watch::Sender<Details>,
     cluster: Arc<Cluster>,
 }
 
@@ -128,11 +165,26 @@ enum Command {
     Promote(Duration),
     /// Hand over, and end within this time.
     Stop(Duration),
+    /// Do the same, and cease to be a voter.
+    Leave(Duration),
+    /// Lead with this replica's history, whatever the others have.
+    Resolve,
+}
+
+/// A task that ends when this is dropped.
+#[derive(Debug)]
+struct Task(tokio::task::JoinHandle<()>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 impl Replication {
     /// Follows the stream with this name in this directory, and leads it when no other node does. The number
-    /// `id` tells the stream from a former one with the same name: a copy of that is removed.
+    /// `id` tells the stream from a former one with the same name: a replica of that is [moved
+    /// aside](move_aside). A stream that wasn't replicated so far keeps its events if no other node has any.
     ///
     /// # Errors
     /// Returns [`Error::Thread`] if the system can't start a thread. Every other problem is in the
@@ -149,18 +201,40 @@ impl Replication {
         let (sender, status) = watch::channel(Status::default());
         let node =
             Node::new(cluster, (name, id), directory, options, consistency, Box::new(host), received, sender);
-        let runtime = cluster.runtime().clone();
+        let (runtime, details) = (cluster.runtime().clone(), node.details.clone());
         std::thread::Builder::new()
             .name(format!("replicate-{name}"))
             .spawn(move || runtime.block_on(node.run()))
             .map_err(Error::Thread)?;
-        Ok(Self { commands, status, cluster: Arc::clone(cluster) })
+        Ok(Self { commands, status, details, cluster: Arc::clone(cluster) })
     }
 
     /// Returns the present state.
     #[must_use]
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
+    }
+
+    /// Returns the rest of the present state.
+    #[must_use]
+    pub fn details(&self) -> Details {
+        self.details.borrow().clone()
+    }
+
+    /// Makes this replica's history that of the stream, and this node its leader and only voter. Replicas
+    /// with other events move them aside. Call it when too many replicas are lost for good, or when they
+    /// have [diverged](Error::Diverged). It returns at once, and the node tries for 15 s.
+    pub fn ask_to_resolve(&self) {
+        self.details.send_modify(|details| details.is_resolving = true);
+        if self.commands.try_send(Command::Resolve).is_err() {
+            self.details.send_modify(|details| details.is_resolving = false);
+        }
+    }
+
+    /// Whether the node still tries to [resolve](Self::ask_to_resolve). If it then leads, it has done so.
+    #[must_use]
+    pub fn is_resolving(&self) -> bool {
+        self.details.borrow().is_resolving
     }
 
     /// Waits until the state satisfies `check`, for at most `limit`. Returns the last state in both cases.
@@ -196,7 +270,19 @@ impl Replication {
     /// Returns false if that wasn't done in time.
     #[must_use]
     pub fn stop(self, limit: Duration) -> bool {
-        let _ = self.commands.blocking_send(Command::Stop(limit));
+        self.end(Command::Stop(limit), limit)
+    }
+
+    /// Does the same for good: the other replicas no longer count this one among the
+    /// [voters](Details::voters).
+    #[must_use]
+    pub fn leave(self, limit: Duration) -> bool {
+        self.end(Command::Leave(limit), limit)
+    }
+
+    fn end(self, command: Command, limit: Duration) -> bool {
+        // A thread that has ended needs no command.
+        let _ = self.commands.blocking_send(command);
         let mut status = self.status.clone();
         let ended = async { while status.changed().await.is_ok() {} };
         let limit = limit + Duration::from_secs(1);

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use disruptor_engine::replica::{self, Source};
 use disruptor_engine::{ConsumeError, Options, Sequence, Stream};
+use futures_util::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use super::election::{self, Standing};
 use super::log::Log;
 use super::place::Place;
 use super::talk::Talk;
-use super::{Command, Consistency, Host, REPLICATE, Role, Status};
+use super::term::{History, MIN_QUORUM_VOTERS};
+use super::{Command, Consistency, Details, Host, REPLICATE, Role, Status, Task, move_aside};
 use crate::{Cluster, Error};
 
 /// The pause after a problem.
@@ -21,13 +24,16 @@ pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// The longest time for which this node asks the leader to hand over.
 const LONGEST: Duration = Duration::from_secs(3600);
 
-/// The bytes that a message has beside an event: the record's head and the message's headers.
-const OVERHEAD: usize = 1024;
+/// How long a node tries to resolve. A wish that lingered could overrule a cluster that has recovered.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The leases for which a node doesn't lead after its disk or its host has failed.
+const UNFIT_LEASES: u32 = 2;
 
 /// One node's part in a replicated stream.
 pub(super) struct Node {
     pub(super) cluster: Arc<Cluster>,
-    name: String,
+    pub(super) name: String,
     id: u64,
     directory: PathBuf,
     options: Options,
@@ -35,7 +41,17 @@ pub(super) struct Node {
     pub(super) host: Box<dyn Host>,
     pub(super) commands: mpsc::Receiver<Command>,
     status: watch::Sender<Status>,
+    pub(super) details: watch::Sender<Details>,
+    /// What this replica responds to polls.
+    standing: watch::Sender<Standing>,
     pub(super) talk: Talk,
+    /// The last node that was seen to lead.
+    last_leader: Option<String>,
+    /// Until when this node leaves the lead to others, because it has failed.
+    unfit_until: Instant,
+    /// Set when this node leaves for good: until when it waits to be dropped from the voters.
+    pub(super) leaves_until: Option<Instant>,
+    resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     is_given: bool,
     /// Until when this node asks the leader to hand over. It outlasts errors, which open the stream again.
@@ -49,7 +65,7 @@ pub(super) enum Next {
     Open,
     /// Cut it off at this event first: another node has given later sequences to other events.
     Cut(Sequence),
-    /// Begin a new copy with this event: the leader no longer has those in between.
+    /// Move it aside, and begin an empty replica with this event.
     Anew(Sequence),
     /// Lead it, now that the log says so.
     Lead,
@@ -70,7 +86,13 @@ impl Node {
         status: watch::Sender<Status>,
     ) -> Self {
         Self {
-            talk: Talk::new(cluster, name),
+            talk: Talk::new(cluster, name, id),
+            details: watch::Sender::default(),
+            standing: watch::Sender::default(),
+            last_leader: None,
+            unfit_until: Instant::now(),
+            leaves_until: None,
+            resolves_until: None,
             cluster: Arc::clone(cluster),
             name: name.to_owned(),
             id,
@@ -93,41 +115,133 @@ impl Node {
         self.consistency == Consistency::Quorum
     }
 
-    /// Changes the status that others see.
-    pub(super) fn tell(&self, change: impl FnOnce(&mut Status)) {
-        self.status.send_if_modified(|status| {
-            let before = status.clone();
-            change(status);
-            *status != before
-        });
+    /// Returns this node's name in the cluster.
+    pub(super) fn own_name(&self) -> &str {
+        &self.cluster.settings().node
     }
 
-    /// Makes this node ask the leader to hand over, until it leads or the limit has passed.
-    pub(super) fn want_to_lead(&mut self, limit: Duration) {
-        self.asks_until = Instant::now() + limit.min(LONGEST);
+    pub(super) fn lease(&self) -> Duration {
+        self.cluster.settings().lease
+    }
+
+    /// Changes the status that others see, and logs a change of role or leader.
+    pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        let before = self.status.borrow().clone();
+        let mut status = before.clone();
+        change(&mut status);
+        let (epoch, cause) = (status.epoch, status.problem.as_ref().map(|it| format!(": {it}")));
+        if status.role == Role::Leader && before.role != Role::Leader {
+            self.host.log(&format!("this server is the leader, in epoch {epoch}"));
+        } else if status.role != before.role {
+            self.host.log(&format!("this server steps down as leader{}", cause.unwrap_or_default()));
+        }
+        let is_new = is_available && status.leader != self.last_leader;
+        let is_failover = is_new && self.last_leader.is_some();
+        if let Some(leader) = status.leader.as_ref().filter(|_| is_new) {
+            self.last_leader = Some(leader.clone());
+            if status.role == Role::Standby {
+                self.host.log(&format!("this server is a standby of `{leader}`, in epoch {epoch}"));
+            }
+        }
+        self.details.send_modify(|details| {
+            details.is_available = is_available;
+            details.failovers += u64::from(is_failover);
+        });
+        if status != before {
+            self.status.send_replace(status);
+        }
+    }
+
+    /// Tells other replicas what this one has, and operators who the voters are.
+    pub(super) fn show(&mut self, place: &Place, end: Sequence, is_attached: bool) -> Standing {
+        let standing = Standing {
+            node: self.own_name().to_owned(),
+            ballot: place.ballot(),
+            epoch: place.epoch(),
+            history: History { ballot: place.rank(), end },
+            can_lead: self.can_lead(),
+            is_attached,
+        };
+        self.standing.send_replace(standing.clone());
+        let voters = place.term.as_ref().map_or(&[][..], |term| &term.voters);
+        let before = self.details.borrow().voters.len();
+        if self.details.borrow().voters != voters {
+            let has_shrunk = before >= MIN_QUORUM_VOTERS && voters.len() < MIN_QUORUM_VOTERS;
+            self.details.send_modify(|details| {
+                details.voters = voters.to_vec();
+                let is_short = has_shrunk || details.warning.is_some() && voters.len() < MIN_QUORUM_VOTERS;
+                let text = "fewer than three replicas are left, so a power failure can lose acknowledged \
+                            events; add a server";
+                details.warning = (is_short && self.is_quorum()).then(|| text.to_owned());
+            });
+            if place.is_leader() && !voters.is_empty() {
+                self.host.log(&format!("the voters are {}", voters.join(", ")));
+            }
+        }
+        standing
+    }
+
+    pub(super) fn can_lead(&self) -> bool {
+        Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
+    }
+
+    /// Leaves the lead to others for a while.
+    pub(super) fn set_unfit(&mut self) {
+        self.unfit_until = Instant::now() + self.lease() * UNFIT_LEASES;
+        self.standing.send_modify(|standing| standing.can_lead = false);
+    }
+
+    /// Takes a command, or the end of all commands. Returns whether the node should stop.
+    pub(super) fn obey(&mut self, command: Option<Command>) -> bool {
+        let until = |limit: Duration| Instant::now() + limit.min(LONGEST);
+        match command {
+            Some(Command::Promote(limit)) => self.asks_until = until(limit),
+            Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
+            Some(Command::Resolve) => self.resolves_until = Some(until(RESOLVE_TIMEOUT)),
+            Some(Command::Stop(_)) | None => return true,
+        }
+        false
     }
 
     pub(super) fn wants_to_lead(&self) -> bool {
-        Instant::now() < self.asks_until
+        Instant::now() < self.asks_until && self.can_lead()
+    }
+
+    /// Whether an operator wants this replica's history to hold.
+    pub(super) fn resolves(&mut self) -> bool {
+        if self.resolves_until.is_some_and(|until| Instant::now() >= until) {
+            self.end_resolving();
+        }
+        self.resolves_until.is_some()
+    }
+
+    pub(super) fn end_resolving(&mut self) {
+        if self.resolves_until.take().is_some() {
+            self.details.send_modify(|details| details.is_resolving = false);
+        }
     }
 
     /// Reports a problem, and waits a little. Returns whether the node should stop.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
-        self.tell(|status| status.problem = Some(problem.to_string()));
+        self.tell(false, |status| status.problem = Some(problem.to_string()));
+        self.resolves();
         let command = tokio::time::timeout(PAUSE, self.commands.recv()).await;
-        if let Ok(Some(Command::Promote(limit))) = command {
-            self.want_to_lead(limit);
-        }
-        matches!(command, Ok(None | Some(Command::Stop(_))))
+        command.is_ok_and(|command| self.obey(command))
+            || self.leaves_until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Follows and leads until the node is stopped.
     pub(super) async fn run(mut self) {
+        let responses = election::respond(self.talk.clone(), self.standing.subscribe());
+        let _responder = Task(tokio::spawn(responses.map(drop)));
         let mut next = Next::Open;
         while next != Next::Stop {
             match self.serve(&mut next).await {
                 Ok(then) => next = then,
                 Err(error) => {
+                    if !matches!(error, Error::Nats { .. } | Error::Log) {
+                        self.set_unfit();
+                    }
                     if self.pause(&error).await {
                         next = Next::Stop;
                     }
@@ -139,80 +253,85 @@ impl Node {
     /// Opens the stream, and uses it until its files must be changed.
     async fn serve(&mut self, first: &mut Next) -> Result<Next, Error> {
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
-        self.forget_other_log()?;
+        if Place::read(&self.directory, self.id)?.id != self.id {
+            self.set_aside("it belongs to another pipeline with the same name")?;
+        }
         match *first {
-            Next::Cut(to) => match replica::cut(&self.directory, &self.options, to) {
-                // Retention has removed everything that could stay.
-                Err(ConsumeError::Gone { .. }) => self.begin_anew(to)?,
-                cut => cut?,
-            },
+            Next::Cut(to) => self.cut(to)?,
             Next::Anew(from) => self.begin_anew(from)?,
             Next::Open | Next::Lead | Next::Stop => {}
         }
         // A later error must not cut the stream again.
         *first = Next::Open;
+        let mut place = Place::read(&self.directory, self.id)?;
         let stream = self.open()?;
         let mut source = Source::new(&stream, REPLICATE)?;
+        // From now on, a saved note waits for its replicas.
+        let notes = source.watch_notes();
         self.host.follow(stream.clone());
         self.is_given = true;
-        let result = self.use_stream(&log, &stream, &mut source).await;
+        let result = match self.follow(&log, &stream, &mut source, &mut place).await {
+            Ok(Next::Lead) => {
+                self.asks_until = Instant::now();
+                self.lead(&log, &stream, &mut source, &mut place, notes).await
+            }
+            other => other,
+        };
+        let problem = result.as_ref().err().map(ToString::to_string);
+        self.tell(false, |status| (status.role, status.problem) = (Role::Standby, problem));
         // The stream can only end once nobody is asked to confirm its events.
         drop(source);
         self.host.release();
         self.is_given = false;
         stream.clone().close();
-        drop(stream);
-        self.tell(|status| status.role = Role::Standby);
         result
     }
 
-    async fn use_stream(&mut self, log: &Log, stream: &Stream, source: &mut Source) -> Result<Next, Error> {
-        let mut place = Place::read(&self.directory, self.id)?;
-        match self.follow(log, stream, source, &mut place).await? {
-            Next::Lead => {
-                self.asks_until = Instant::now();
-                stream.lead();
-                self.host.lead();
-                self.lead(log, stream, source, &mut place).await
-            }
-            other => Ok(other),
-        }
-    }
-
     fn open(&self) -> Result<Stream, Error> {
-        // An event must fit into a message.
-        let most = self.cluster.client().max_payload().saturating_sub(OVERHEAD);
-        let mut options = self.options.clone().standby().max_event_at_most(most);
+        let mut options = self.options.clone().standby();
         if self.is_quorum() {
             options = options.commit_after(REPLICATE);
         }
         Ok(options.open(&self.directory)?)
     }
 
-    /// Removes a copy of a stream that was deleted, and had the same name.
-    fn forget_other_log(&self) -> Result<(), Error> {
-        if Place::read(&self.directory, self.id)?.id == self.id {
-            return Ok(());
+    fn cut(&mut self, to: Sequence) -> Result<(), Error> {
+        match replica::cut(&self.directory, &self.options, to) {
+            // Retention has removed everything that could stay.
+            Err(ConsumeError::Gone { .. }) => return self.begin_anew(to),
+            cut => cut?,
         }
-        std::fs::remove_dir_all(&self.directory).map_err(|error| self.failed(&error))
+        let journal = self.directory.join("journal");
+        let kept = format!("they are kept in {}/*.cut", journal.display());
+        self.host.log(&format!("the leader doesn't have this replica's events from {to} on; {kept}"));
+        Ok(())
+    }
+
+    /// Moves the stream's directory aside.
+    fn set_aside(&mut self, reason: &str) -> Result<(), Error> {
+        let aside = move_aside(&self.directory).map_err(|error| self.failed(&error))?;
+        self.host.log(&format!("moved this server's replica to {}: {reason}", aside.display()));
+        Ok(())
     }
 
     fn failed(&self, error: &std::io::Error) -> Error {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 
-    /// Removes this copy, which has a gap before `first`, and creates an empty one.
-    fn begin_anew(&self, first: Sequence) -> Result<(), Error> {
-        for part in ["journal", "consumers", "timers"] {
-            let path = self.directory.join(part);
-            if path.is_dir() {
-                std::fs::remove_dir_all(&path).map_err(|error| self.failed(&error))?;
-            } else if path.exists() {
-                std::fs::remove_file(&path).map_err(|error| self.failed(&error))?;
-            }
+    /// Creates an empty replica that begins with `first`, because the leader can't continue this one.
+    fn begin_anew(&mut self, first: Sequence) -> Result<(), Error> {
+        let old = Place::read(&self.directory, self.id)?;
+        let journal = self.directory.join("journal");
+        let is_empty = |stream: Stream| stream.first_sequence().is_ok_and(|it| it == stream.next_sequence());
+        if self.open().is_ok_and(is_empty) {
+            // A journal's first sequence can't be changed.
+            std::fs::remove_dir_all(journal).map_err(|error| self.failed(&error))?;
+        } else {
+            self.set_aside("the leader's events don't continue it")?;
         }
-        drop(self.options.clone().first_sequence(first).open(&self.directory)?);
-        Ok(())
+        old.emptied(first).write(&self.directory)?;
+        let stream = self.options.clone().first_sequence(first).open(&self.directory)?;
+        Ok(Source::new(&stream, REPLICATE)?.confirm(first)?)
     }
 }
 

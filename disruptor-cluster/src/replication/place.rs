@@ -1,5 +1,6 @@
 //! How far a node has followed the log, in a small file beside the stream.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -7,7 +8,9 @@ use std::path::Path;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-use super::record::{Leader, Record};
+use super::record::{Extension, Leader, Record};
+use super::stamp::Stamp;
+use super::term::{Ballot, Term};
 use crate::Error;
 
 /// The file, in the stream's directory.
@@ -16,7 +19,7 @@ const FILE: &str = "replica.json";
 /// What a node still knows after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
-    /// Tells this copy of the stream from every other one.
+    /// Tells this directory from others, except from its clones.
     pub(crate) instance: u64,
     /// The log to which the rest belongs.
     #[serde(rename = "log_id")]
@@ -33,6 +36,24 @@ pub(crate) struct Place {
     /// Whether the log alone can't bring this copy up to date. The events below `next` are right all the same.
     #[serde(default)]
     pub(crate) needs_snapshot: bool,
+    /// The checksum of the last record that counts, if it has one.
+    #[serde(default)]
+    pub(crate) checksum: Option<u32>,
+    /// The last term that this replica has accepted. Leaders of earlier versions name none.
+    #[serde(default)]
+    pub(crate) term: Option<Term>,
+    /// The ballot of its [`History`](super::term::History) while there is a term.
+    #[serde(default)]
+    rank: Ballot,
+    /// The id of the last term that this node has won.
+    #[serde(default)]
+    pub(crate) won: u64,
+    /// The position of each consumer, as the log has it.
+    #[serde(default)]
+    pub(crate) positions: BTreeMap<String, Sequence>,
+    /// The number of this replica's first dead letters that the log has had.
+    #[serde(default)]
+    pub(crate) dead_letters: Sequence,
 }
 
 impl Place {
@@ -40,29 +61,83 @@ impl Place {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Whether the log names this node as its last leader.
-    pub(crate) fn is_leader(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance)
+    /// Returns the id of the last term, or 0.
+    pub(crate) fn term_id(&self) -> u64 {
+        self.term.as_ref().map_or(0, |term| term.id)
     }
 
-    /// Whether the next record of the log counts, given the epoch in its header. A late one doesn't. Nor do
-    /// those behind it: it may have taken the number of the record that they continue.
-    pub(crate) fn counts(&self, record: &Record, epoch: Option<u64>) -> bool {
+    /// Returns the ballot of the last term.
+    pub(crate) fn ballot(&self) -> Ballot {
+        self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
+    }
+
+    /// Returns the ballot of this replica's [`History`](super::term::History).
+    pub(crate) fn rank(&self) -> Ballot {
+        if self.term.is_some() { self.rank } else { self.ballot() }
+    }
+
+    /// Whether the last term is established, and this replica has all that its leader began with.
+    pub(crate) fn is_ranked(&self) -> bool {
+        self.rank() == self.ballot()
+    }
+
+    pub(crate) fn set_ranked(&mut self) {
+        self.rank = self.ballot();
+    }
+
+    /// Returns the voters of the last term. Of a leader of an earlier version, only itself is known.
+    pub(crate) fn voters(&self) -> Vec<String> {
+        let leader = || self.leader.iter().map(|leader| leader.node.clone()).collect();
+        self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
+    }
+
+    /// Whether the log names this node as its last leader.
+    pub(crate) fn is_leader(&self) -> bool {
+        match &self.term {
+            Some(term) => term.id == self.won,
+            None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
+        }
+    }
+
+    /// Whether the next record of the log counts. A late one doesn't. Nor do those behind it: it may have
+    /// taken the number of the record that they continue.
+    pub(crate) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
         matches!(record, Record::Leader(_))
-            || epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
+            || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
+    }
+
+    /// Whether a record that counts was written after the same records that this replica has read.
+    pub(crate) fn is_continued_by(&self, stamp: &Stamp) -> bool {
+        stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
+    }
+
+    /// Takes another leader and its term.
+    pub(crate) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
+        self.rank = self.rank();
+        (self.leader, self.term) = (leader, term);
     }
 
     /// Moves past the next record, which counts.
-    pub(crate) fn pass(&mut self, record: &Record) {
-        self.log += 1;
+    pub(crate) fn pass(&mut self, record: &Record, stamp: &Stamp) {
+        (self.log, self.checksum) = (self.log + 1, stamp.checksum());
         match record {
             Record::Leader(leader) => {
-                (self.next, self.leader, self.is_interrupted) = (leader.next, Some(leader.clone()), false);
+                (self.next, self.is_interrupted) = (leader.next, false);
+                self.accept(Some(leader.clone()), stamp.term());
             }
             Record::Events { first, lengths, .. } => {
                 self.next = self.next.max(first + lengths.len() as Sequence)
             }
-            Record::Progress(_) | Record::Handover { .. } | Record::State(_) => {}
+            Record::Progress(consumers) => {
+                self.positions.extend(consumers.iter().map(|it| (it.consumer.clone(), it.position)));
+            }
+            Record::Extension(Extension::Removed(consumer)) => drop(self.positions.remove(consumer)),
+            Record::Extension(Extension::DeadLetter(part)) => {
+                if self.is_leader() && part.offset + part.bytes.len() == part.total {
+                    self.dead_letters = self.dead_letters.max(part.next + 1);
+                }
+            }
+            Record::Handover { .. } | Record::State(_) => {}
         }
     }
 
@@ -70,6 +145,13 @@ impl Place {
     pub(crate) fn skip(&mut self) {
         self.log += 1;
         self.is_interrupted = true;
+    }
+
+    /// Returns the place of an empty replica that takes over from this one, and begins with `first`. It keeps
+    /// the term, so as to follow no earlier one.
+    pub(crate) fn emptied(self, first: Sequence) -> Self {
+        let Self { instance, id, leader, term, .. } = self;
+        Self { instance, id, leader, term, next: first, needs_snapshot: true, ..Self::default() }
     }
 
     /// Reads the file in this directory, or begins a new copy of this log.
@@ -131,8 +213,9 @@ mod tests {
             (event(1), 3),
         ];
         let ends = log.map(|(record, epoch)| {
-            if place.counts(&record, Some(epoch)) {
-                place.pass(&record)
+            let stamp = Stamp::new(&[], epoch, place.checksum, None);
+            if place.counts(&record, &stamp) {
+                place.pass(&record, &stamp)
             } else {
                 place.skip()
             }

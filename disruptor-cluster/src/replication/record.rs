@@ -3,12 +3,16 @@
 //! A record is one message of JetStream: the format's version (1 byte), whether the rest is compressed with
 //! LZ4 (1 byte), and a [`Record`] as `postcard` writes it. Behind [`Record::Events`] come the bytes of the
 //! events, one after another. Format 2 adds [`Record::State`], and only those records have it.
+//!
+//! An [`Extension`] stands behind a [`Record::Progress`] without consumers, where earlier versions ignore it.
+//! [`stamp`](super::stamp) describes the headers.
 
 use bytes::Bytes;
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, Progress};
 use serde::{Deserialize, Serialize};
 
+use super::talk;
 use crate::Error;
 
 const FORMAT: u8 = 1;
@@ -37,6 +41,17 @@ pub(crate) enum Record {
     Handover { to: Option<String> },
     /// A part of the state that a consumer has saved.
     State(StatePart),
+    #[serde(skip)]
+    Extension(Extension),
+}
+
+/// A record that a node can do without if it doesn't know it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Extension {
+    /// This consumer was removed.
+    Removed(String),
+    /// A part of a dead letter as it is stored. It has no `consumer`, and `next` is its number at the leader.
+    DeadLetter(StatePart),
 }
 
 /// The bytes of a saved state from `offset` on. The parts of a state come in order.
@@ -67,9 +82,9 @@ pub(crate) struct Leader {
 /// [`Progress`], as a record has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ConsumerProgress {
-    consumer: String,
+    pub(crate) consumer: String,
     from: Sequence,
-    position: Sequence,
+    pub(crate) position: Sequence,
     outcomes: Vec<u8>,
 }
 
@@ -94,7 +109,7 @@ impl Record {
             Self::Leader(Leader { next, .. }) | Self::State(StatePart { next, .. }) => *next,
             Self::Events { first, .. } => *first,
             Self::Progress(consumers) => consumers.iter().map(|it| it.position).max().unwrap_or(0),
-            Self::Handover { .. } => 0,
+            Self::Handover { .. } | Self::Extension(_) => 0,
         }
     }
 
@@ -109,6 +124,9 @@ impl Record {
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
         };
         let (mut record, rest) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
+        if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
+            return Ok(postcard::from_bytes(rest).map_or(record, Self::Extension));
+        }
         if let Self::Events { lengths, bytes, .. } = &mut record {
             if lengths.iter().map(|length| *length as usize).sum::<usize>() != rest.len() {
                 return Err(damaged());
@@ -138,7 +156,12 @@ impl Encoder {
 
     /// Returns the message of a record without events.
     pub(crate) fn record(&mut self, record: &Record) -> Bytes {
-        self.encode(record, &[])
+        match record {
+            Record::Extension(extension) => {
+                self.encode(&Record::Progress(Vec::new()), &talk::encode(extension))
+            }
+            _ => self.encode(record, &[]),
+        }
     }
 
     fn encode(&mut self, record: &Record, events: &[u8]) -> Bytes {
@@ -202,6 +225,8 @@ mod tests {
             assert_eq!(Record::decode(&message).expect("it is whole"), record);
             assert!(Record::decode(&message[..message.len() - 1]).is_err());
         }
+        let removed = Record::Extension(Extension::Removed("risk".into()));
+        assert_eq!(Record::decode(&encoder.record(&removed)).expect("it is whole"), removed);
         let message = encoder.events(&batch);
         assert!(Record::decode(&message[..message.len() - 1]).is_err());
         assert!(message.len() < batch.size(), "it is compressed");

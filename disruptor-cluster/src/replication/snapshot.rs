@@ -1,4 +1,4 @@
-//! What a copy needs to begin in the middle of the log, and how the leader hands that out.
+//! What a replica needs to begin in the middle of the log, and how the leader hands that out.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::place::Place;
 use super::record::{ConsumerProgress, Leader};
 use super::talk::{self, Ask, Talk};
+use super::term::Term;
 use crate::Error;
 
-/// How long the leader keeps a snapshot for which nobody asks.
+/// How long the leader keeps a download for which nobody asks.
 const KEPT: Duration = Duration::from_secs(5);
 
 /// All that the log says up to a record, except the events.
@@ -28,9 +29,23 @@ pub(super) struct Snapshot {
     /// The consumer, the sequence and the bytes of each saved state.
     pub(super) states: Vec<(String, Sequence, Vec<u8>)>,
     pub(super) timers: Vec<(Sequence, Vec<u8>)>,
+    /// It follows the rest as a second value, which leaders of earlier versions don't send.
+    #[serde(skip)]
+    pub(super) term: Option<TermSnapshot>,
 }
 
-/// As much of an encoded snapshot as fits into a message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct TermSnapshot {
+    pub(super) term: Term,
+    pub(super) is_established: bool,
+    /// The checksum of the record.
+    pub(super) checksum: Option<u32>,
+    /// The sequence after the last event on the leader's disk.
+    pub(super) end: Sequence,
+    pub(super) dead_letters: Vec<Vec<u8>>,
+}
+
+/// As much of a download as fits into a message.
 #[derive(Debug, Serialize, Deserialize)]
 struct Part<'a> {
     id: u64,
@@ -39,11 +54,11 @@ struct Part<'a> {
 }
 
 impl Snapshot {
-    /// Takes a snapshot of the leader's stream.
-    pub(super) fn take(source: &Source, place: &Place) -> Result<Self, Error> {
+    /// Takes a snapshot of the leader's stream, and encodes it.
+    pub(super) fn take(source: &Source, place: &Place) -> Result<Vec<u8>, Error> {
         // Later states come through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= place.next);
-        Ok(Self {
+        let snapshot = Self {
             log: place.log,
             next: place.next,
             leader: place.leader.clone(),
@@ -51,42 +66,62 @@ impl Snapshot {
             progress: source.all_progress(place.next).into_iter().map(Into::into).collect(),
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
             timers: source.old_timers()?,
-        })
+            term: None,
+        };
+        let term = TermSnapshot {
+            term: place.term.clone().expect("this node leads"),
+            is_established: place.is_ranked(),
+            checksum: place.checksum,
+            end: source.limit(),
+            dead_letters: source.dead_letters(0, usize::MAX)?,
+        };
+        Ok(talk::encode(&(snapshot, term)))
     }
 
-    /// Asks the leader for a snapshot. Returns `None` if no leader answers.
+    /// Asks the leader for a snapshot. Returns `None` if no leader responds.
     pub(super) async fn fetch(talk: &Talk) -> Option<Self> {
-        let (mut bytes, mut ask) = (Vec::new(), Ask::Snapshot);
-        loop {
-            let answer = talk.ask(&ask).await?;
-            let part: Part<'_> = postcard::from_bytes(&answer).ok()?;
-            bytes.extend_from_slice(part.bytes);
-            if part.is_last {
-                return postcard::from_bytes(&bytes).ok();
-            }
-            ask = Ask::SnapshotPart { id: part.id, offset: bytes.len() };
-        }
+        let (snapshot, term) = talk::decode_both(&download(talk, Ask::Snapshot).await?)?;
+        Some(Self { term, ..snapshot })
     }
 }
 
-/// The encoded snapshots that standbys are fetching, each with the time of its last request.
+/// Fetches all parts of the leader's response to `ask`.
+pub(super) async fn download(talk: &Talk, mut ask: Ask) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    loop {
+        let response = talk.ask(&ask).await?;
+        let part: Part<'_> = postcard::from_bytes(&response).ok()?;
+        bytes.extend_from_slice(part.bytes);
+        if part.is_last {
+            return Some(bytes);
+        }
+        ask = Ask::Part { id: part.id, offset: bytes.len() };
+    }
+}
+
+/// What standbys are fetching, each with the time of its last request.
 #[derive(Debug, Default)]
 pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
 
 impl Downloads {
-    /// Keeps a snapshot, and returns its id. The id is random, as a former leader may still answer, too.
-    pub(super) fn add(&mut self, snapshot: &Snapshot) -> u64 {
+    /// Keeps a response, and returns its first part. Its id is random, as a former leader may still respond.
+    pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
         let id = fastrand::u64(..);
-        self.0.insert(id, (talk::encode(snapshot), Instant::now()));
-        id
+        self.0.insert(id, (bytes, Instant::now()));
+        self.part(id, 0, size)
     }
 
-    /// Returns a message with up to `size` bytes of a snapshot, if this node has it.
+    /// Returns a message with up to `size` bytes of a response, if this node has it.
     pub(super) fn part(&mut self, id: u64, offset: usize, size: usize) -> Option<Vec<u8>> {
         let (bytes, asked) = self.0.get_mut(&id)?;
         *asked = Instant::now();
         let rest = bytes.get(offset..)?;
-        Some(talk::encode(&Part { id, is_last: rest.len() <= size, bytes: &rest[..rest.len().min(size)] }))
+        let is_last = rest.len() <= size;
+        let message = talk::encode(&Part { id, is_last, bytes: &rest[..rest.len().min(size)] });
+        if is_last {
+            self.0.remove(&id);
+        }
+        Some(message)
     }
 
     pub(super) fn forget_old(&mut self) {

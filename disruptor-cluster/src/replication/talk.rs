@@ -1,81 +1,178 @@
-//! What nodes tell each other beside the log. All of it can be lost without harm.
+//! What nodes tell each other beside the log. Any of it can be lost, and is then repeated.
+//!
+//! Messages are `postcard`. Earlier versions ignore what follows the part that they know, so later fields
+//! stand in a second value behind the first.
 
-use async_nats::Subscriber;
+use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::term::Ballot;
 use crate::{Cluster, Error};
 
-/// A sign that the leader lives.
+/// The header with the id of the log. It keeps two pipelines with the same name apart on shared subjects.
+const LOG_ID: &str = "Disruptor-Log";
+
+/// The leader's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Beat {
     pub(super) epoch: u64,
     /// The number of its last record.
     pub(super) log: u64,
-    /// The sequence after the last event that has a copy.
+    /// The sequence after the last event in the log.
     pub(super) next: Sequence,
+}
+
+/// The second value of a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TermBeat {
+    pub(super) ballot: Ballot,
+    pub(super) term: u64,
+    /// The checksum of the leader's last record.
+    pub(super) checksum: Option<u32>,
+    /// Whether a majority has accepted the term.
+    pub(super) is_established: bool,
+    /// Whether the leader takes events.
+    pub(super) is_serving: bool,
+    /// The sequence after the last acknowledged event.
+    pub(super) committed: Sequence,
+}
+
+/// What a standby has on its disk. It sends this after each heartbeat that changes something.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ack {
+    pub(super) node: String,
+    /// The last term that it has accepted, and that term's id.
+    pub(super) ballot: Ballot,
+    pub(super) term: u64,
+    /// The number of its last record.
+    pub(super) log: u64,
+    /// The sequence after its last event, once it has all that the leader began with.
+    pub(super) next: Option<Sequence>,
+    pub(super) can_lead: bool,
+    pub(super) is_leaving: bool,
+    /// The first acknowledged event that differs from the leader's.
+    pub(super) diverges_at: Option<Sequence>,
 }
 
 /// What a standby asks the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Ask {
-    /// The events from here on. The answer is a record of events that are in the log.
+    /// What earlier versions ask instead of [`Stored`](Self::Stored). The response is a record of events.
     Events { from: Sequence },
-    /// What earlier versions ask instead of a snapshot. It gets no answer, and keeps the numbers of the others.
+    /// What earlier versions ask instead of a snapshot. It gets no response, and keeps the numbers of the others.
     Progress,
-    /// To hand over to this node. There is no answer but the handover itself.
+    /// To hand over to this node. There is no response but the handover itself.
     Handover { to: String },
     /// The first part of a new snapshot.
     Snapshot,
-    /// A later part of it.
-    SnapshotPart { id: u64, offset: usize },
+    /// A later part of a snapshot, or of stored events.
+    Part { id: u64, offset: usize },
+    /// The first part of a record with events of this range, from the leader of this term.
+    Stored { term: u64, from: Sequence, to: Sequence },
 }
 
 /// The subjects of one pipeline.
 #[derive(Clone, Debug)]
 pub(super) struct Talk {
     client: async_nats::Client,
-    beats: String,
-    asks: String,
+    prefix: String,
+    id: String,
 }
 
 impl Talk {
-    pub(super) fn new(cluster: &Cluster, pipeline: &str) -> Self {
-        let subject = |kind| format!("disruptor.{}.{pipeline}.{kind}", cluster.settings().cluster);
-        Self { client: cluster.client().clone(), beats: subject("beat"), asks: subject("ask") }
+    pub(super) fn new(cluster: &Cluster, pipeline: &str, id: u64) -> Self {
+        let prefix = format!("disruptor.{}.{pipeline}", cluster.settings().cluster);
+        Self { client: cluster.client().clone(), prefix, id: id.to_string() }
+    }
+
+    /// Returns a subject that earlier versions use, too. It doesn't name the log.
+    fn shared(&self, kind: &str) -> String {
+        format!("{}.{kind}", self.prefix)
+    }
+
+    fn own(&self, kind: &str) -> String {
+        format!("{}.{kind}.{}", self.prefix, self.id)
+    }
+
+    fn headers(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(LOG_ID, self.id.as_str());
+        headers
+    }
+
+    /// Whether a message isn't about another pipeline with the same name.
+    pub(super) fn is_own(&self, message: &Message) -> bool {
+        let id = message.headers.as_ref().and_then(|headers| headers.get(LOG_ID));
+        id.is_none_or(|id| id.as_str() == self.id)
+    }
+
+    async fn hear(&self, subject: String) -> Result<Subscriber, Error> {
+        self.client.subscribe(subject).await.map_err(|error| Error::nats("listen to other replicas", error))
     }
 
     pub(super) async fn hear_beats(&self) -> Result<Subscriber, Error> {
-        let beats = self.client.subscribe(self.beats.clone()).await;
-        beats.map_err(|error| Error::nats("listen to the leader", error))
+        self.hear(self.shared("beat")).await
     }
 
     pub(super) async fn hear_asks(&self) -> Result<Subscriber, Error> {
-        let asks = self.client.subscribe(self.asks.clone()).await;
-        asks.map_err(|error| Error::nats("listen to standbys", error))
+        self.hear(self.shared("ask")).await
     }
 
-    pub(super) async fn beat(&self, beat: Beat) {
-        // The next one comes soon.
-        let _ = self.client.publish(self.beats.clone(), encode(&beat).into()).await;
+    pub(super) async fn hear_acks(&self) -> Result<Subscriber, Error> {
+        self.hear(self.own("ack")).await
     }
 
-    /// Asks the leader, and returns its answer if one comes.
+    pub(super) async fn hear_polls(&self) -> Result<Subscriber, Error> {
+        self.hear(self.own("poll")).await
+    }
+
+    /// Sends a message, unless NATS is away: the client would queue it, and block once its queue is full.
+    async fn send(&self, subject: String, message: &impl Serialize) {
+        if self.client.connection_state() == async_nats::connection::State::Connected {
+            // It is repeated.
+            let _ = self.client.publish_with_headers(subject, self.headers(), encode(message).into()).await;
+        }
+    }
+
+    pub(super) async fn beat(&self, beat: Beat, term: TermBeat) {
+        self.send(self.shared("beat"), &(beat, term)).await;
+    }
+
+    /// Reads a heartbeat of this pipeline.
+    pub(super) fn read_beat(&self, message: &Message) -> Option<(Beat, Option<TermBeat>)> {
+        decode_both(&message.payload).filter(|_| self.is_own(message))
+    }
+
+    pub(super) async fn ack(&self, ack: &Ack) {
+        self.send(self.own("ack"), ack).await;
+    }
+
+    /// Asks all replicas what they have. Returns where their responses arrive.
+    pub(super) async fn poll(&self) -> Option<Subscriber> {
+        let inbox = self.client.new_inbox();
+        let responses = self.client.subscribe(inbox.clone()).await.ok()?;
+        self.client.publish_with_reply(self.own("poll"), inbox, Bytes::new()).await.ok()?;
+        Some(responses)
+    }
+
+    /// Asks the leader, and returns its response if one comes.
     pub(super) async fn ask(&self, ask: &Ask) -> Option<Bytes> {
-        Some(self.client.request(self.asks.clone(), encode(ask).into()).await.ok()?.payload)
+        let response =
+            self.client.request_with_headers(self.shared("ask"), self.headers(), encode(ask).into());
+        Some(response.await.ok()?.payload)
     }
 
-    /// Asks for something that has no answer.
+    /// Asks for something that has no response.
     pub(super) async fn tell(&self, ask: &Ask) {
-        // If this is lost, nothing happens, and the node asks again.
-        let _ = self.client.publish(self.asks.clone(), encode(ask).into()).await;
+        self.send(self.shared("ask"), ask).await;
     }
 
-    pub(super) async fn answer(&self, to: async_nats::Subject, answer: Bytes) {
-        // The standby asks again.
-        let _ = self.client.publish(to, answer).await;
+    pub(super) async fn answer(&self, to: async_nats::Subject, response: Bytes) {
+        // The other node asks again.
+        let _ = self.client.publish(to, response).await;
     }
 }
 
@@ -84,6 +181,12 @@ pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
 }
 
 /// Reads a message, or returns `None` if another version wrote it.
-pub(super) fn decode<T: DeserializeOwned>(message: &async_nats::Message) -> Option<T> {
+pub(super) fn decode<T: DeserializeOwned>(message: &Message) -> Option<T> {
     postcard::from_bytes(&message.payload).ok()
+}
+
+/// Reads a value, and the second one that earlier versions don't send.
+pub(super) fn decode_both<A: DeserializeOwned, B: DeserializeOwned>(bytes: &[u8]) -> Option<(A, Option<B>)> {
+    let (first, rest) = postcard::take_from_bytes(bytes).ok()?;
+    Some((first, postcard::from_bytes(rest).ok()))
 }

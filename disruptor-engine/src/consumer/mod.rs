@@ -1,7 +1,7 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
 
 mod order;
-mod outcome;
+pub(crate) mod outcome;
 mod record;
 mod registry;
 mod stopper;
@@ -93,6 +93,8 @@ pub struct Consumer {
     is_supervised: bool,
     /// Whether only [`done`](Self::done) says that events are handled.
     is_by_hand: bool,
+    /// Whether it reads events as soon as they are on the disk, to replicate them.
+    pub(crate) reads_uncommitted: bool,
     /// Set by a [`Stopper`].
     stops: Arc<AtomicBool>,
 }
@@ -112,6 +114,7 @@ impl Consumer {
             stored: Instant::now(),
             is_supervised: false,
             is_by_hand: false,
+            reads_uncommitted: false,
             stops: Arc::default(),
         }
     }
@@ -402,7 +405,11 @@ impl Consumer {
 
     /// Returns the sequence below which events can be read at all.
     fn readable(&self) -> Sequence {
-        if self.confirms() { self.core.synced() } else { self.core.signal.committed() }
+        if self.reads_uncommitted || self.confirms() {
+            self.core.synced()
+        } else {
+            self.core.signal.committed()
+        }
     }
 
     /// Whether the event `next` can be read. Returns `None` while it may still come, and `false` if it never

@@ -166,6 +166,18 @@ fn encode(sequence: Sequence, outcome: &Outcome) -> Vec<u8> {
     record
 }
 
+/// Returns the offset and the sequence of the first record that begins after more than `bytes`.
+pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Sequence)> {
+    let mut rest = records;
+    loop {
+        let offset = records.len() - rest.len();
+        let (sequence, _) = decode(&mut rest)?;
+        if offset > bytes {
+            return Some((offset, sequence));
+        }
+    }
+}
+
 /// Reads the first record. Returns `None` at the end, or if a crash has cut the record.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     let (length, rest) = bytes.split_first_chunk()?;

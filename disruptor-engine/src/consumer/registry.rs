@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
@@ -13,7 +13,7 @@ use super::outcome::{Exceptions, Outcome};
 use super::record::Record;
 use crate::dead::DeadLetters;
 use crate::stream::lock;
-use crate::{Error, files};
+use crate::{Error, files, notes};
 
 /// The file of a consumer's saved state.
 const SNAPSHOT: &str = "snapshot";
@@ -43,6 +43,10 @@ pub(crate) struct Named {
     stored_position: AtomicI64,
     /// The first event that isn't part of the saved state, or the highest sequence if there is no state.
     snapshot: AtomicI64,
+    /// How often a state was saved since the stream was opened.
+    saves: AtomicU64,
+    /// Held while a state is saved: threads may save the same note at once.
+    saving: Mutex<()>,
     pub(super) is_reading: AtomicBool,
     pub(super) stored: Mutex<Record>,
     pub(crate) exceptions: Mutex<Exceptions>,
@@ -65,6 +69,8 @@ impl Named {
             position: position.unwrap_or(-1).into(),
             stored_position: position.unwrap_or(-1).into(),
             snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
+            saves: AtomicU64::new(0),
+            saving: Mutex::new(()),
             is_reading: AtomicBool::new(false),
             stored: Mutex::new(stored),
             exceptions: Mutex::new(exceptions),
@@ -112,9 +118,17 @@ impl Named {
 
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
+        let _one_at_a_time = lock(&self.saving);
         files::replace(&self.directory.join(SNAPSHOT), &[&next.to_le_bytes(), state].concat())?;
         self.snapshot.store(next, Ordering::Relaxed);
+        self.saves.fetch_add(1, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns how often a state was saved since the stream was opened.
+    pub(crate) fn saves(&self) -> u64 {
+        // Relaxed: the state is in a file.
+        self.saves.load(Ordering::Relaxed)
     }
 
     /// Returns the first event that isn't part of the saved state, and the state.
@@ -159,7 +173,10 @@ impl Named {
         if self.snapshot().is_some_and(|next| next > to) {
             files::remove(&self.directory.join(SNAPSHOT))?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
-            self.move_to(first);
+            // A note has no position.
+            if self.position().is_some() {
+                self.move_to(first);
+            }
         } else if self.position().is_some_and(|position| position > to) {
             self.move_to(to);
         }
@@ -238,7 +255,7 @@ impl Consumers {
         Ok(consumer)
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<Arc<Named>> {
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<Named>> {
         self.by_name.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
@@ -253,7 +270,8 @@ impl Consumers {
                 is_reading: consumer.is_read(),
             }
         };
-        by_name.values().map(info).collect()
+        let is_note = |it: &Named| it.name.starts_with(notes::PREFIX) && it.position().is_none();
+        by_name.values().filter(|consumer| !is_note(consumer)).map(info).collect()
     }
 
     /// Returns the first event that any consumer may need, also after a restart.
@@ -290,6 +308,12 @@ impl Consumers {
         fs::remove_dir_all(&consumer.directory).map_err(Error::io("remove", &consumer.directory))?;
         by_name.remove(name);
         Ok(())
+    }
+
+    /// Returns the dead letters, unless no consumer has ever given up: opening them takes threads.
+    pub(crate) fn existing_dead_letters(&self) -> Result<Option<DeadLetters>, Error> {
+        let exists = self.dead.get().is_some() || self.directory.with_file_name("dead").is_dir();
+        exists.then(|| self.dead_letters()).transpose()
     }
 
     pub(crate) fn dead_letters(&self) -> Result<DeadLetters, Error> {

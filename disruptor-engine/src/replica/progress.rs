@@ -2,6 +2,8 @@
 
 use disruptor_runtime::Sequence;
 
+use crate::consumer::outcome;
+
 /// What a named consumer has done with the events of a part of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
@@ -13,6 +15,21 @@ pub struct Progress {
     pub position: Sequence,
     /// The events of the part that it rejected or gave up on, as the stream stores them.
     pub outcomes: Vec<u8>,
+}
+
+impl Progress {
+    /// Returns the same progress in consecutive parts, each with about `most` bytes of outcomes at most.
+    #[must_use]
+    pub fn split(self, most: usize) -> Vec<Self> {
+        let (mut parts, mut from, mut rest) = (Vec::new(), self.from, &self.outcomes[..]);
+        while let Some((bytes, position)) = outcome::first_beyond(rest, most) {
+            let (outcomes, later) = rest.split_at(bytes);
+            parts.push(Self { consumer: self.consumer.clone(), from, position, outcomes: outcomes.to_vec() });
+            (from, rest) = (position, later);
+        }
+        parts.push(Self { from, outcomes: rest.to_vec(), ..self });
+        parts
+    }
 }
 
 /// The state that a named consumer has [saved](crate::Consumer::save_snapshot).

@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::{Batch, Progress, SavedState};
+use super::{Batch, NoteWatch, Progress, SavedState};
 use crate::consumer::{Consumer, Named, Start};
 use crate::stream::lock;
 use crate::{ConsumeError, Error, Stream};
@@ -23,8 +25,10 @@ pub struct Source {
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
-    /// For each consumer, the sequence of the saved state that was returned last.
-    told_states: HashMap<String, Sequence>,
+    /// For each consumer, how often it had saved when its state was returned last.
+    told_states: HashMap<String, u64>,
+    /// The consumers that replicas know. One that is removed and created again is another one.
+    known: HashMap<String, Weak<Named>>,
 }
 
 impl Source {
@@ -35,7 +39,8 @@ impl Source {
     pub fn new(stream: &Stream, name: &str) -> Result<Self, Error> {
         let mut consumer = stream.named(name, Start::First)?;
         consumer.confirm_by_hand();
-        Ok(Self { consumer, stored: Instant::now(), told: HashMap::new(), told_states: HashMap::new() })
+        let (told, told_states, known) = Default::default();
+        Ok(Self { consumer, stored: Instant::now(), told, told_states, known })
     }
 
     /// Returns the sequence of the next event.
@@ -88,11 +93,54 @@ impl Source {
         into: &mut Batch,
         most: usize,
     ) -> Result<(), ConsumeError> {
+        read(&mut self.reader(events.start)?, events.end, into, most)
+    }
+
+    /// Does the same for all events that are on the disk, committed or not.
+    ///
+    /// # Errors
+    /// As [`Consumer::next`].
+    pub fn read_stored(
+        &self,
+        events: Range<Sequence>,
+        into: &mut Batch,
+        most: usize,
+    ) -> Result<(), ConsumeError> {
+        let mut reader = self.reader(events.start)?;
+        reader.reads_uncommitted = true;
+        read(&mut reader, events.end, into, most)
+    }
+
+    fn reader(&self, from: Sequence) -> Result<Consumer, Error> {
         let core = &self.consumer.core;
-        let first = events.start.max(core.tail().first_sequence().map_err(Error::from)?);
-        let mut consumer = Consumer::new(std::sync::Arc::clone(core), Start::At(first));
+        let first = from.max(core.tail().first_sequence()?);
+        let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
         consumer.next = first;
-        read(&mut consumer, events.end, into, most)
+        Ok(consumer)
+    }
+
+    /// Makes publishers refuse events of more than this size, in place of an earlier such limit.
+    /// [`Options::max_event`](crate::Options::max_event) holds in any case.
+    pub fn limit_event_size(&self, bytes: usize) {
+        let core = &self.consumer.core;
+        // Relaxed: the limit guards no other data.
+        core.max_event_bytes.store(bytes.min(core.options.max_event), Ordering::Relaxed);
+    }
+
+    /// Returns a handle that tells of saved [notes](Stream::save_note), which are among the
+    /// [new states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for its confirmation.
+    #[must_use]
+    pub fn watch_notes(&self) -> NoteWatch {
+        NoteWatch::new(Arc::clone(&self.consumer.core))
+    }
+
+    /// Returns the dead letters from this number on as they are stored, up to about `most` bytes.
+    ///
+    /// # Errors
+    /// As [`Stream::dead_letters`] and [`Consumer::next`].
+    pub fn dead_letters(&self, from: Sequence, most: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
+        let letters = self.consumer.core.consumers.existing_dead_letters()?;
+        letters.map_or(Ok(Vec::new()), |letters| letters.stored(from, most))
     }
 
     /// Says that every event below this sequence has a copy elsewhere.
@@ -117,7 +165,7 @@ impl Source {
     pub fn all_progress(&self, limit: Sequence) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let others = self.consumer.core.consumers.all();
-        let progress = |named: &std::sync::Arc<Named>| {
+        let progress = |named: &Arc<Named>| {
             let (outcomes, position) =
                 lock(&named.exceptions).records(0, named.position()?.min(limit), usize::MAX);
             Some(Progress { consumer: named.name.clone(), from: 0, position, outcomes })
@@ -132,11 +180,14 @@ impl Source {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let mut changes = Vec::new();
         for named in self.consumer.core.consumers.all() {
-            let Some(position) = named.position().map(|position| position.min(limit)) else { continue };
-            let from = self.told.get(&named.name).copied().unwrap_or(0);
-            if named.name == own.name || position <= from && self.told.contains_key(&named.name) {
+            let Some(actual) = named.position().filter(|_| named.name != own.name) else { continue };
+            let (position, told) = (actual.min(limit), self.told.get(&named.name).copied());
+            let is_rewound = told.is_some_and(|told| actual < told);
+            if !is_rewound && told.is_some_and(|told| position <= told) {
                 continue;
             }
+            let from = told.unwrap_or(0).min(position);
+            self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             let (outcomes, position) = lock(&named.exceptions).records(from, position, most);
             self.told.insert(named.name.clone(), position);
             changes.push(Progress { consumer: named.name.clone(), from, position, outcomes });
@@ -154,6 +205,30 @@ impl Source {
         }
     }
 
+    /// Makes [`progress`](Self::progress) continue from the positions that the replicas have. Consumers that
+    /// aren't among them are returned from their first event.
+    pub fn resume_progress(&mut self, positions: impl IntoIterator<Item = (String, Sequence)>) {
+        self.told = positions.into_iter().collect();
+        let find = |name: &str| self.consumer.core.consumers.get(name).as_ref().map(Arc::downgrade);
+        self.known = self.told.keys().map(|name| (name.clone(), find(name).unwrap_or_default())).collect();
+    }
+
+    /// Returns the consumers that the replicas know, and that were removed since the last call. Call this
+    /// before [`progress`](Self::progress), which may have a new consumer with the same name.
+    #[must_use]
+    pub fn removed_consumers(&mut self) -> Vec<String> {
+        let consumers = &self.consumer.core.consumers;
+        let is_removed = |name: &String, known: &mut Weak<Named>| {
+            consumers.get(name).is_none_or(|named| Arc::as_ptr(&named) != known.as_ptr())
+        };
+        let removed: Vec<_> = self.known.extract_if(is_removed).map(|(name, _)| name).collect();
+        for name in &removed {
+            self.told.remove(name);
+            self.told_states.remove(name);
+        }
+        removed
+    }
+
     /// Returns the saved states of all consumers.
     ///
     /// # Errors
@@ -167,13 +242,15 @@ impl Source {
     /// # Errors
     /// As [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        let mut states = Vec::new();
+        let (mut states, mut told) = (Vec::new(), Vec::new());
         for named in self.consumer.core.consumers.all() {
-            if named.snapshot() != self.told_states.get(&named.name).copied() {
+            let saves = named.saves();
+            if named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&saves) {
                 states.extend(saved_state(&named)?);
+                told.push((named.name.clone(), saves));
             }
         }
-        self.told_states.extend(states.iter().map(|state| (state.consumer.clone(), state.next)));
+        self.told_states.extend(told);
         Ok(states)
     }
 

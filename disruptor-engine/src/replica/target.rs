@@ -113,6 +113,26 @@ impl Replica {
         self.core.consumers.get_or_add(&state.consumer)?.save_snapshot(state.next, &state.bytes)
     }
 
+    /// Removes a consumer that the leading stream has removed, unless it reads here.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if its files can't be removed.
+    pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
+        match self.core.consumers.remove(name) {
+            Err(Error::Taken { .. }) => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Adds one of the leading stream's [dead letters](super::Source::dead_letters), unless it is here.
+    /// Returns its number in this stream.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if it can't be stored.
+    pub fn add_dead_letter(&self, stored: &[u8]) -> Result<Sequence, Error> {
+        self.core.consumers.dead_letters()?.add_stored(stored)
+    }
+
     /// Returns the first event that isn't part of a consumer's saved state, if it has one.
     #[must_use]
     pub fn saved_up_to(&self, consumer: &str) -> Option<Sequence> {

@@ -22,6 +22,7 @@ pub(crate) use writer::{State, open_journal};
 
 use crate::consumer::{Consumer, ConsumerInfo, Consumers, Named, Start};
 use crate::dead::DeadLetters;
+use crate::notes::Notes;
 use crate::timer::Timers;
 use crate::{Error, Options, Publisher};
 
@@ -68,6 +69,9 @@ pub(crate) struct StreamCore {
     pub(crate) ids: Mutex<Ids>,
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
+    pub(crate) notes: Notes,
+    /// The size of the largest event. A replication can lower that of the options.
+    pub(crate) max_event_bytes: AtomicUsize,
     /// The consumer that must have handled an event before it is committed.
     confirmer: Option<Arc<Named>>,
     /// Every event below this sequence is on the disk.

@@ -16,6 +16,7 @@ use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
 use crate::consumer::Consumers;
 use crate::envelope::Event;
+use crate::notes::Notes;
 use crate::timer::Timers;
 use crate::{Error, Options};
 
@@ -82,6 +83,8 @@ pub(super) fn start(
         ids: Mutex::new(ids),
         consumers,
         timers,
+        notes: Notes::default(),
+        max_event_bytes: options.max_event.into(),
         confirmer,
         synced: next.into(),
         has_written: AtomicBool::new(false),
@@ -215,6 +218,7 @@ impl StreamCore {
         }
         self.signal.wake();
         self.timers.wake();
+        self.notes.wake();
     }
 }
 

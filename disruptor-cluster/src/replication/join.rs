@@ -1,0 +1,170 @@
+//! Brings a replica to the leader's place when the log can't: it is too far behind, or the log was rebuilt.
+//!
+//! The replica compares its events with the leader's, gives up those that differ, and fetches the rest.
+
+use std::ops::Range;
+
+use disruptor_engine::Sequence;
+use disruptor_engine::replica::{Batch, Progress, SavedState};
+
+use super::copy::{StreamCopy, Taken};
+use super::node::Next;
+use super::record::{Record, fill};
+use super::snapshot::{Snapshot, download};
+use super::talk::{Ask, Talk};
+use crate::Error;
+
+/// The events that are compared at each step of the search for the first one that differs.
+const PROBE_EVENTS: Sequence = 16;
+
+/// The result of a step.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// There is more to fetch.
+    More,
+    Joined,
+    /// The files must be changed first.
+    After(Next),
+    /// The leader of this term has other events than those that were acknowledged here, from this one on.
+    Diverged {
+        term: u64,
+        leader: String,
+        from: Sequence,
+    },
+}
+
+impl StreamCopy<'_> {
+    fn gap(&self) -> Error {
+        Error::Gap { next: self.place.next }
+    }
+
+    /// Takes one step towards the leader's place.
+    pub(super) async fn join(&mut self, talk: &Talk) -> Result<Step, Error> {
+        let Some(snapshot) = self.snapshot.take() else { return self.begin_join(talk).await };
+        let from = self.place.next;
+        if from == snapshot.next {
+            return self.finish_join(snapshot).map(|()| Step::Joined);
+        }
+        let (first, lengths, bytes) = self.fetch(talk, &snapshot, from..snapshot.next).await?;
+        if first > from && first <= snapshot.next {
+            return Ok(Step::After(Next::Anew(first)));
+        }
+        if first != from || lengths.is_empty() {
+            return Err(self.gap());
+        }
+        match self.take_events(first, &lengths, &bytes)? {
+            Taken::Yes => self.place.next = first + lengths.len() as Sequence,
+            Taken::Foreign => return Err(self.gap()),
+            Taken::After(next) => return Ok(Step::After(next)),
+        }
+        self.snapshot = Some(snapshot);
+        Ok(Step::More)
+    }
+
+    async fn begin_join(&mut self, talk: &Talk) -> Result<Step, Error> {
+        let snapshot =
+            Snapshot::fetch(talk).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
+        let (end, term) = (self.replica.next_sequence(), snapshot.term.as_ref().map(|it| &it.term));
+        let common = self.common_end(talk, &snapshot).await?;
+        let is_adopted = self.place.leader.is_none() && end > 0;
+        if common < end && is_adopted {
+            return Ok(Step::After(Next::Anew(0)));
+        }
+        if common < self.promised() {
+            let is_resolved = term.is_some_and(|it| it.ballot.generation > self.place.ballot().generation);
+            let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
+            let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
+            return Ok(if is_resolved { Step::After(Next::Anew(0)) } else { diverged });
+        }
+        (self.place.next, self.place.needs_snapshot) = (common.min(snapshot.next), true);
+        if common < end {
+            return Ok(Step::After(Next::Cut(common)));
+        }
+        self.replica.add_timers(&snapshot.timers)?;
+        self.place.accept(snapshot.leader.clone(), term.cloned());
+        self.snapshot = Some(snapshot);
+        Ok(Step::More)
+    }
+
+    /// Whether the snapshot is of a leader that this replica may follow. A former one may still respond.
+    fn may_follow(&self, snapshot: &Snapshot) -> bool {
+        let Some(theirs) = &snapshot.term else {
+            let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
+            return epoch >= self.place.epoch() && snapshot.next >= self.place.next;
+        };
+        theirs.term.id == self.place.term_id()
+            || theirs.term.ballot > self.place.ballot()
+                && (theirs.is_established || theirs.term.admits(self.history()))
+    }
+
+    /// Returns the sequence up to which this replica has the same events as the leader. Each event has the
+    /// time at which it was published, so histories that have parted never meet again.
+    async fn common_end(&mut self, talk: &Talk, snapshot: &Snapshot) -> Result<Sequence, Error> {
+        let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
+        let mut high = self.replica.next_sequence().min(theirs);
+        let mut low = self.stream.first_sequence()?.min(high);
+        // The events below `low` are the same, and the one at `high` differs or is missing.
+        let (mut end, mut batch) = (high, Batch::default());
+        while low < high {
+            let mut from = low.max(end - PROBE_EVENTS);
+            let mut difference = None;
+            while from < end && difference.is_none() {
+                let (first, lengths, bytes) = self.fetch(talk, snapshot, from..end).await?;
+                fill(&mut batch, first, &lengths, &bytes, first);
+                difference = self.first_difference(&batch)?;
+                // What the leader's retention has removed can't be compared.
+                from = if lengths.is_empty() { end } else { batch.end() };
+            }
+            match difference {
+                Some(sequence) => high = sequence,
+                None => low = end,
+            }
+            end = low + (high - low + 1) / 2;
+        }
+        Ok(high)
+    }
+
+    /// Returns the first sequence, the lengths and the bytes of the leader's first events in this range.
+    async fn fetch(
+        &self,
+        talk: &Talk,
+        snapshot: &Snapshot,
+        Range { start: from, end: to }: Range<Sequence>,
+    ) -> Result<(Sequence, Vec<u32>, bytes::Bytes), Error> {
+        let response = match &snapshot.term {
+            Some(it) => download(talk, Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            None => talk.ask(&Ask::Events { from }).await,
+        };
+        let Record::Events { first, mut lengths, bytes } =
+            Record::decode(&response.ok_or_else(|| self.gap())?)?
+        else {
+            return Err(self.gap());
+        };
+        lengths.truncate((to - first).max(0) as usize);
+        Ok((first, lengths, bytes))
+    }
+
+    /// Takes the rest of a snapshot whose events are here.
+    fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
+        let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
+        let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
+        let before = std::mem::replace(&mut self.place.positions, positions);
+        for removed in before.keys().filter(|consumer| !self.place.positions.contains_key(*consumer)) {
+            self.replica.remove_consumer(removed)?;
+        }
+        for (consumer, next, bytes) in snapshot.states {
+            self.replica.save_state(&SavedState { consumer, next, bytes })?;
+        }
+        for letter in snapshot.term.iter().flat_map(|it| &it.dead_letters) {
+            self.add_dead_letter(letter)?;
+        }
+        for progress in &progress {
+            self.replica.apply(progress)?;
+        }
+        self.place.log = snapshot.log;
+        self.place.checksum = snapshot.term.and_then(|it| it.checksum);
+        self.place.is_interrupted = snapshot.is_interrupted;
+        self.place.needs_snapshot = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,151 @@
+//! When a leader commits events, and when it has to stop taking them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Leading;
+use crate::Error;
+use crate::replication::Role;
+use crate::replication::talk::{Ack, Beat, TermBeat};
+
+/// The shortest time without NATS or without a majority after which a leader refuses events.
+const MIN_ISOLATION: Duration = Duration::from_secs(2);
+
+impl Leading<'_> {
+    /// Returns how long the leader goes on without hearing from NATS or from a majority.
+    pub(super) fn isolation_timeout(&self) -> Duration {
+        MIN_ISOLATION.max(self.node.lease() * 2)
+    }
+
+    /// Takes a standby's acknowledgement. Returns false if it shows that there is a later term.
+    pub(super) fn hear_ack(&mut self, ack: Ack) -> bool {
+        let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
+        self.voters.hear(ack, self.place.next, Instant::now());
+        is_current
+    }
+
+    /// Commits what the log and a majority have, and begins to serve once that includes all earlier events.
+    pub(super) async fn commit(&mut self) -> Result<(), Error> {
+        if self.must_store {
+            self.store().await?;
+        }
+        let (voters, is_quorum) = (&self.term.voters, self.node.is_quorum());
+        if self.voters.diverged(self.isolation_timeout(), Instant::now()).is_some() {
+            return Ok(());
+        }
+        if !self.place.is_ranked() {
+            if is_quorum && !self.voters.is_established(voters) {
+                return Ok(());
+            }
+            self.place.set_ranked();
+            self.store().await?;
+            self.beat().await;
+        }
+        let voters = &self.term.voters;
+        let synced =
+            if is_quorum { self.voters.synced(voters, self.place.next) } else { Some(self.place.next) };
+        if let Some(synced) = synced {
+            self.source.confirm(if is_quorum { synced.max(self.stream.committed()) } else { synced })?;
+        }
+        if let Some((count, number)) = self.logged_notes
+            && (!is_quorum || self.voters.has_record(voters, number))
+        {
+            self.notes.confirm(count);
+            self.logged_notes = None;
+        }
+        if !self.has_begun && self.end.is_none() && self.stream.committed() >= self.term.basis.end {
+            self.has_begun = true;
+            self.stream.lead();
+            self.node.host.lead();
+            self.tell();
+            self.node.end_resolving();
+            self.beat().await;
+        }
+        Ok(())
+    }
+
+    /// Whether JetStream hasn't responded for so long that another node may lead.
+    pub(super) fn is_isolated(&self) -> bool {
+        self.contact.elapsed() > self.isolation_timeout()
+    }
+
+    /// Returns why no events can be acknowledged now.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let (timeout, now) = (self.isolation_timeout(), Instant::now());
+        let pipeline = || self.node.name.clone();
+        if self.is_isolated() {
+            let silent = || Error::nats("reach the log", "JetStream doesn't respond").to_string();
+            return Some(self.last_error.clone().unwrap_or_else(silent));
+        }
+        if let Some((node, from)) = self.voters.diverged(timeout, now) {
+            let nodes = [self.node.own_name().to_owned(), node];
+            return Some(Error::Diverged { pipeline: pipeline(), nodes, from }.to_string());
+        }
+        let missing =
+            self.voters.missing(&self.term.voters, timeout, now).filter(|_| self.node.is_quorum())?;
+        Some(Error::NoQuorum { pipeline: pipeline(), missing }.to_string())
+    }
+
+    /// Hands over if this node's disk or host has failed, and another node can take over.
+    pub(super) fn check_fitness(&mut self) {
+        if self.end.is_none()
+            && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem())
+            && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
+        {
+            self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
+            self.node.set_unfit();
+            self.begin_end(Some(successor), self.node.lease() * 4, super::Next::Open);
+        }
+    }
+
+    /// Plans to add or drop a voter, once a majority has the last such change.
+    pub(super) fn check_voters(&mut self) {
+        let (voters, now) = (&self.term.voters, Instant::now());
+        // One of two voters must be dropped without its own consent.
+        let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
+        if self.place.is_ranked() && is_settled && self.end.is_none() && !self.is_lost {
+            self.next_voters = self.voters.change(voters, self.recent.1, self.node.lease(), now);
+        }
+        if now - self.recent.0 >= self.node.lease() / 5 {
+            self.recent = (now, self.place.next);
+        }
+    }
+
+    pub(super) async fn beat(&mut self) {
+        self.beat_at(self.place.log, self.place.checksum).await;
+    }
+
+    /// Sends a heartbeat that announces this record.
+    pub(super) async fn beat_at(&mut self, log: u64, checksum: Option<u32>) {
+        // A leader that can't write must not keep the others from taking over.
+        if !self.is_isolated() {
+            let term = TermBeat {
+                ballot: self.term.ballot,
+                term: self.term.id,
+                checksum,
+                is_established: self.place.is_ranked(),
+                is_serving: self.is_serving,
+                committed: self.stream.committed(),
+            };
+            self.node.talk.beat(Beat { epoch: self.place.epoch(), log, next: self.place.next }, term).await;
+        }
+    }
+
+    /// Shows the state. A leader that can't acknowledge shows as a standby, so that clients are refused at once.
+    pub(super) fn tell(&mut self) {
+        let obstacle = self.obstacle();
+        self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
+        let problem = obstacle
+            .or_else(|| self.last_error.clone())
+            .or_else(|| Some(self.backlog.problem()?.to_string()));
+        let leader = self.place.leader.as_ref().filter(|_| self.is_serving);
+        let next = if self.node.is_quorum() { self.stream.committed() } else { self.place.next };
+        self.node.show(self.place, self.source.limit(), true);
+        self.node.tell(self.is_serving, |status| {
+            status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
+            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            (status.epoch, status.next, status.lag, status.problem) = (self.place.epoch(), next, 0, problem);
+        });
+    }
+}

@@ -1,0 +1,619 @@
+//! A node that leads: it writes the events of its stream to the log.
+
+mod commit;
+mod requests;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use async_nats::jetstream::context::PublishError;
+use async_nats::jetstream::publish::PublishAck;
+use bytes::Bytes;
+use disruptor_engine::replica::{Batch, NoteWatch, Source};
+use disruptor_engine::{Sequence, Stream};
+use futures_util::future::LocalBoxFuture;
+use futures_util::{FutureExt, StreamExt};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::Command;
+use super::backlog::Backlog;
+use super::log::{Answer, Entry, Log};
+use super::node::{Next, Node, PAUSE};
+use super::place::Place;
+use super::record::{Encoder, Leader, Record};
+use super::snapshot::Downloads;
+use super::stamp::Stamp;
+use super::talk;
+use super::term::Term;
+use super::voters::Voters;
+use crate::Error;
+
+/// The bytes that a message has beside an event: the record's head and the message's headers.
+const OVERHEAD_BYTES: usize = 1024;
+
+/// The bytes of events in a record: half of the largest message that nats-server takes by default.
+const RECORD: usize = 512 << 10;
+
+/// The bytes that can be on their way to the log. With the next two limits, this bounds the memory.
+const ON_THEIR_WAY: usize = 16 << 20;
+
+/// The records that can be on their way.
+const FLIGHTS: usize = 64;
+
+/// The number of unanswered records of events after which the leader sends only full ones.
+/// NATS servers and standbys take nearly as long for a small record as for a large one.
+const EAGER: usize = 2;
+
+/// The events that can wait for the log under [`Quorum`](super::Consistency::Quorum). Then publishers wait,
+/// too.
+const HELD: u32 = 1 << 17;
+
+/// The shortest time between two ticks. They come this often while there are news.
+const SHORTEST: Duration = Duration::from_millis(10);
+
+/// The interval at which to see which server leads the log.
+const LOOKS: Duration = Duration::from_secs(10);
+
+/// The interval at which the place is stored.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A record that was sent and not yet answered.
+struct Flight {
+    answer: Answer,
+    number: u64,
+    bytes: usize,
+    stamp: Stamp,
+    content: Content,
+}
+
+enum Content {
+    /// Events up to before this one.
+    Events(Sequence),
+    /// A record of the backlog.
+    Consumers(Record),
+    /// The first record of a new epoch.
+    Epoch(Record),
+    Handover,
+}
+
+/// How a leader ends.
+struct End {
+    /// The next leader, if one was named.
+    to: Option<String>,
+    /// The deadline for the last events.
+    until: Instant,
+    then: Next,
+}
+
+/// What a leader knows while it leads.
+struct Leading<'a> {
+    node: &'a mut Node,
+    log: &'a Log,
+    stream: &'a Stream,
+    source: &'a mut Source,
+    place: &'a mut Place,
+    flights: VecDeque<Flight>,
+    bytes: usize,
+    /// The number and the checksum of the last record that was sent.
+    sent: (u64, Option<u32>),
+    /// The term as the log has it.
+    term: Term,
+    voters: Voters,
+    /// The number of the record that names the present voters, and those that the next epoch is to name.
+    voters_record: u64,
+    next_voters: Option<Vec<String>>,
+    /// Where the log's events ended a moment ago. A replica that has them has caught up.
+    recent: (Instant, Sequence),
+    /// Whether the host was told to lead, and whether events are taken now.
+    has_begun: bool,
+    is_serving: bool,
+    has_handed_over: bool,
+    notes: NoteWatch,
+    /// The number of saved notes that were put into the backlog, and of those that have left it.
+    gathered_notes: u64,
+    sent_notes: u64,
+    /// That number once those are in the log, with the number of a record behind them.
+    logged_notes: Option<(u64, u64)>,
+    /// When JetStream has last responded, and what has failed since.
+    contact: Instant,
+    last_error: Option<String>,
+    /// Asks where the log ends, while there is nothing to write. It must reach at least this record.
+    probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
+    backlog: Backlog,
+    downloads: Downloads,
+    encoder: Encoder,
+    /// The pause before the next epoch. It grows while no events arrive.
+    pause: Duration,
+    /// Whether a record was refused or not answered, so that the log must be read.
+    is_lost: bool,
+    end: Option<End>,
+    /// Whether the stream is closed and was read to its end.
+    has_all: bool,
+    /// When the place was stored, and the bytes that were sent since.
+    stored: (Instant, u64),
+    /// Whether that must happen before the next commit.
+    must_store: bool,
+    /// The task that stores it.
+    storing: Option<JoinHandle<Result<(), Error>>>,
+    /// The time of the last tick, and the last record and commit at that time.
+    ticked: (Instant, u64, Sequence),
+    /// When to see next which server leads the log.
+    looks: Instant,
+    /// The events of the last record.
+    batch: Batch,
+}
+
+impl Node {
+    /// Leads until another node does, or until this one has handed over.
+    pub(super) async fn lead(
+        &mut self,
+        log: &Log,
+        stream: &Stream,
+        source: &mut Source,
+        place: &mut Place,
+        notes: NoteWatch,
+    ) -> Result<Next, Error> {
+        let (term, now) = (place.term.clone().expect("the log names this node"), Instant::now());
+        source.seek(place.next);
+        source.resume_progress(place.positions.clone());
+        if self.is_quorum() {
+            source.hold(HELD);
+        }
+        let mut leading = Leading {
+            sent: (place.log, place.checksum),
+            is_lost: place.is_interrupted,
+            voters: Voters::new(self.own_name().to_owned(), term.id, now),
+            voters_record: place.log,
+            next_voters: None,
+            recent: (now, place.next),
+            has_begun: false,
+            is_serving: false,
+            has_handed_over: false,
+            notes,
+            gathered_notes: 0,
+            sent_notes: 0,
+            logged_notes: None,
+            contact: now,
+            last_error: None,
+            probe: None,
+            flights: VecDeque::new(),
+            bytes: 0,
+            backlog: Backlog::new(place.dead_letters),
+            downloads: Downloads::default(),
+            encoder: Encoder::default(),
+            pause: SHORTEST,
+            end: None,
+            has_all: false,
+            stored: (now, 0),
+            must_store: false,
+            storing: None,
+            ticked: (now, 0, 0),
+            // Right after a failover, the servers may not yet know which of them are lost.
+            looks: now + if term.ballot.epoch == 1 { Duration::ZERO } else { LOOKS / 2 },
+            batch: Batch::default(),
+            term,
+            node: self,
+            log,
+            stream,
+            source,
+            place,
+        };
+        let result = leading.run().await;
+        let stored = leading.store().await;
+        // A full disk must not keep a node from stopping.
+        match leading.end {
+            Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
+            _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),
+        }
+    }
+}
+
+impl Leading<'_> {
+    async fn run(&mut self) -> Result<Next, Error> {
+        let mut asks = self.node.talk.hear_asks().await?;
+        let mut beats = self.node.talk.hear_beats().await?;
+        let mut acks = self.node.talk.hear_acks().await?;
+        let interval = self.node.lease() / 5;
+        self.beat().await;
+        loop {
+            // An event must fit into a message, and NATS may come back with another limit.
+            self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
+            if self.is_lost && !self.recover().await? {
+                return Ok(self.after_end());
+            }
+            self.commit().await?;
+            if self.hand_over().await {
+                return Ok(self.after_end());
+            }
+            // While the log's leader or the epoch changes, nothing may be on its way.
+            let drains = Instant::now() >= self.looks || self.next_voters.is_some();
+            if drains && self.flights.is_empty() && !self.is_lost {
+                self.use_quiet_moment(interval).await;
+                continue;
+            }
+            if !drains {
+                self.send_backlog().await?;
+            }
+            let may_send = !drains
+                && self.has_room()
+                && !self.has_all
+                && (self.event_flights() < EAGER || self.has_full_record());
+            let has_news = (self.ticked.1, self.ticked.2) != (self.place.log, self.stream.committed());
+            let tick = self.ticked.0 + if has_news { SHORTEST } else { interval };
+            let hands_over = self.end.is_some() && self.has_all;
+            tokio::select! {
+                answer = first_answer(&mut self.flights), if !self.is_lost => {
+                    if self.arrive(answer) {
+                        // The next leader reads the log at once.
+                        self.beat_at(self.sent.0, self.sent.1).await;
+                        return Ok(self.after_end());
+                    }
+                    // The commit waits for the standbys, so they don't wait for a tick.
+                    if self.node.is_quorum() && self.term.voters.len() > 1 {
+                        self.beat().await;
+                    }
+                }
+                more = self.source.wait(), if may_send => {
+                    if more? {
+                        self.send_events().await?;
+                    } else {
+                        self.has_all = true;
+                        self.gather()?;
+                    }
+                }
+                Some(ack) = acks.next() => {
+                    if talk::decode(&ack).is_some_and(|ack| !self.hear_ack(ack)) {
+                        return Ok(self.after_end());
+                    }
+                }
+                () = tokio::time::sleep_until(tick) => self.tick().await?,
+                () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
+                    self.gather()?;
+                }
+                is_intact = probed(&mut self.probe) => self.take_probe(is_intact),
+                // Without events to write, nothing else would show that another node leads.
+                Some(beat) = beats.next() => match self.node.talk.read_beat(&beat) {
+                    Some((_, Some(term))) if term.ballot > self.term.ballot => return Ok(self.after_end()),
+                    Some((beat, None)) => self.is_lost |= beat.epoch > self.place.epoch(),
+                    _ => {}
+                },
+                Some(ask) = asks.next() => self.respond(ask).await?,
+                // Commands that come at the end of a handover are left for the standby.
+                command = self.node.commands.recv(), if !hands_over => match command {
+                    Some(Command::Promote(_)) => {}
+                    Some(Command::Stop(limit)) => self.begin_end(None, limit, Next::Stop),
+                    Some(Command::Leave(limit)) => {
+                        self.node.obey(command);
+                        self.begin_end(None, limit, Next::Open);
+                    }
+                    Some(Command::Resolve) | None => {
+                        return Ok(if self.node.obey(command) { Next::Stop } else { self.after_end() });
+                    }
+                },
+            }
+        }
+    }
+
+    /// Takes no more events, and lets those that are there arrive.
+    fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
+        let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
+        if then == Next::Stop {
+            end.then = then;
+        }
+        self.stream.clone().close();
+    }
+
+    /// Returns what comes after this node has led.
+    fn after_end(&self) -> Next {
+        self.end.as_ref().map_or(Next::Open, |end| end.then)
+    }
+
+    /// Writes the handover once everything is committed. Returns whether it is time to end without one.
+    async fn hand_over(&mut self) -> bool {
+        let Some(End { to, until, .. }) = &self.end else { return false };
+        let is_committed = self.stream.committed() >= self.place.next;
+        let is_sent = self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
+        if !(is_sent && is_committed) {
+            return Instant::now() >= *until || self.obstacle().is_some();
+        }
+        let message = self.encoder.record(&Record::Handover { to: to.clone() });
+        // The next leader may begin before this node has closed its files.
+        self.has_handed_over = true;
+        self.tell();
+        self.send(message, Content::Handover, None).await;
+        false
+    }
+
+    /// Does what needs a moment in which no record is on its way.
+    async fn use_quiet_moment(&mut self, timeout: Duration) {
+        if Instant::now() < self.looks {
+            return self.begin_epoch().await;
+        }
+        self.looks = Instant::now() + LOOKS;
+        if let Some(server) = self.node.cluster.nearest_server() {
+            // The server on this machine shouldn't lead: both would be lost together. If this fails, the next
+            // attempt may not.
+            let _ = tokio::time::timeout(timeout, self.log.keep_away_from(&server)).await;
+        }
+    }
+
+    /// Sends one record of the backlog in each turn, so that events go on beside a large state.
+    async fn send_backlog(&mut self) -> Result<(), Error> {
+        if self.has_room()
+            && let Some(record) = self.backlog.take(self.source.next_sequence())
+        {
+            let message = self.encoder.record(&record);
+            self.send(message, Content::Consumers(record), None).await;
+        }
+        let is_on_its_way = |flight: &Flight| matches!(flight.content, Content::Consumers(_));
+        if self.sent_notes < self.gathered_notes
+            && self.backlog.is_empty()
+            && !self.flights.iter().any(is_on_its_way)
+        {
+            self.sent_notes = self.gathered_notes;
+            self.logged_notes = Some((self.sent_notes, self.place.log));
+            self.commit().await?;
+        }
+        Ok(())
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        self.node.cluster.client().max_payload()
+    }
+
+    /// Whether another record may be sent now. None may before its epoch has begun, or after a handover.
+    fn has_room(&self) -> bool {
+        let last = self.flights.back().map(|flight| &flight.content);
+        !self.is_lost
+            && self.bytes < ON_THEIR_WAY
+            && self.flights.len() < FLIGHTS
+            && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
+    }
+
+    /// Returns the bytes that a record should have at most.
+    fn record_size(&self) -> usize {
+        RECORD.min(self.max_message_bytes() / 2)
+    }
+
+    async fn send_events(&mut self) -> Result<(), Error> {
+        let size = self.record_size();
+        self.source.read(&mut self.batch, size)?;
+        if self.batch.ends().is_empty() {
+            return Ok(());
+        }
+        let (mut message, end) = (self.encoder.events(&self.batch), self.batch.end());
+        if message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
+            // The event was taken before NATS lowered its limit. Standbys see the gap, and fetch it in parts.
+            self.batch.begin(end);
+            message = self.encoder.events(&self.batch);
+        }
+        self.send(message, Content::Events(end), None).await;
+        Ok(())
+    }
+
+    fn event_flights(&self) -> usize {
+        self.flights.iter().filter(|flight| matches!(flight.content, Content::Events(_))).count()
+    }
+
+    /// Whether the next record is full, if its events are as large as those of the last one.
+    fn has_full_record(&self) -> bool {
+        let waiting = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
+        let (size, events) = (self.batch.size(), self.batch.ends().len().max(1));
+        waiting.saturating_mul(size / events) >= self.record_size()
+    }
+
+    /// Sends a record. With a term, it is the first of the next epoch.
+    async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
+        let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
+        let stamp = Stamp::new(&message, epoch, self.sent.1, term);
+        match self.log.append(message, &stamp, self.sent.0).await {
+            Ok(answer) => {
+                self.sent = (self.sent.0 + 1, stamp.checksum());
+                self.bytes += bytes;
+                self.stored.1 += bytes as u64;
+                self.flights.push_back(Flight { answer, number: self.sent.0, bytes, stamp, content });
+            }
+            Err(error) => {
+                if let Content::Consumers(record) = content {
+                    let size = self.record_size();
+                    self.backlog.put_back(record, size);
+                }
+                self.lose(&error);
+            }
+        }
+    }
+
+    fn lose(&mut self, error: &Error) {
+        (self.is_lost, self.last_error) = (true, Some(error.to_string()));
+    }
+
+    /// Takes the answer to the first record on its way. Returns whether this node has handed over.
+    fn arrive(&mut self, answer: Result<PublishAck, PublishError>) -> bool {
+        match answer {
+            Ok(accepted) => self.is_lost = accepted.sequence != self.place.log + 1,
+            Err(error) => self.lose(&Error::nats("write to the log", error)),
+        }
+        if self.is_lost {
+            return false;
+        }
+        (self.contact, self.last_error) = (Instant::now(), None);
+        let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
+        self.bytes -= bytes;
+        match content {
+            Content::Events(end) => {
+                (self.place.log, self.place.checksum, self.place.next) = (number, stamp.checksum(), end);
+                self.pause = SHORTEST;
+            }
+            Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
+            // This node reads that record again, and then knows that it isn't to lead.
+            Content::Handover => return true,
+        }
+        false
+    }
+
+    /// Moves past a record of this term that is in the log.
+    fn pass(&mut self, record: &Record, stamp: &Stamp) {
+        self.place.pass(record, stamp);
+        if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
+            (self.term, self.voters_record, self.next_voters) = (term, self.place.log, None);
+            // The voters that a restart finds must not be older than those that have acknowledged.
+            self.must_store = true;
+        }
+    }
+
+    /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
+    async fn recover(&mut self) -> Result<bool, Error> {
+        self.tell();
+        match self.read_back().await {
+            Ok(true) => {
+                // Until the servers have elected one to lead the log, they refuse everything at once.
+                tokio::time::sleep(self.pause).await;
+                self.pause = (self.pause * 2).min(self.node.lease() / 10);
+                self.voters.restart_timeouts(Instant::now());
+                self.next_voters = None;
+                self.begin_epoch().await;
+            }
+            Ok(false) => return Ok(false),
+            Err(error @ Error::Nats { .. }) => {
+                self.lose(&error);
+                self.tell();
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    /// Reads what the log has of the records on their way, and prepares to send the others again. Returns
+    /// whether this node still leads.
+    async fn read_back(&mut self) -> Result<bool, Error> {
+        if !self.log.check(self.place).await?.1 {
+            return Err(Error::Log);
+        }
+        loop {
+            let stored = match self.log.get_surely(self.place.log + 1).await? {
+                Entry::Record(stored) => stored,
+                Entry::Next => break,
+                // So much was written since that another node must lead.
+                Entry::Removed => return Ok(false),
+            };
+            let (record, stamp) = (stored.decode()?, &stored.stamp);
+            if stamp.epoch > Some(self.place.epoch()) && stamp.term().is_none_or(|it| it.id != self.term.id) {
+                return Ok(false);
+            }
+            match record {
+                _ if !self.place.counts(&record, stamp) => self.place.skip(),
+                Record::Handover { .. } => return Ok(false),
+                Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
+                _ if !self.place.is_continued_by(stamp) => return Err(Error::Log),
+                _ => {
+                    self.pass(&record, stamp);
+                    self.flights.retain(|flight| flight.number != self.place.log);
+                }
+            }
+        }
+        let size = self.record_size();
+        for flight in self.flights.drain(..).rev() {
+            if let Content::Consumers(record) = flight.content {
+                self.backlog.put_back(record, size);
+            }
+        }
+        (self.bytes, self.is_lost, self.has_all) = (0, false, false);
+        self.sent = (self.place.log, self.place.checksum);
+        self.source.seek(self.place.next);
+        Ok(true)
+    }
+
+    /// Begins a new epoch, so that lost records don't count if they still arrive, or to change the voters.
+    async fn begin_epoch(&mut self) {
+        let last = self.place.leader.clone().expect("the log names this node");
+        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });
+        let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
+        let term = Term { voters, is_rebuild: false, ..self.term.clone() };
+        let message = self.encoder.record(&record);
+        self.send(message, Content::Epoch(record), Some(&term)).await;
+    }
+
+    /// Adds what consumers have done and saved to the backlog.
+    fn gather(&mut self) -> Result<(), Error> {
+        self.gathered_notes = self.notes.saved();
+        let size = self.record_size();
+        self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
+    }
+
+    /// Takes the response to a probe: whether the log still reaches as far as it did.
+    fn take_probe(&mut self, is_intact: Result<bool, Error>) {
+        self.probe = None;
+        match is_intact {
+            Ok(true) if self.flights.is_empty() && !self.is_lost => {
+                if self.is_isolated() {
+                    self.voters.restart_timeouts(Instant::now());
+                }
+                (self.contact, self.last_error) = (Instant::now(), None);
+            }
+            Ok(is_intact) => self.is_lost |= !is_intact,
+            Err(error) => self.last_error = Some(error.to_string()),
+        }
+    }
+
+    /// Sends a heartbeat, gathers what consumers have done, and looks after the other replicas.
+    async fn tick(&mut self) -> Result<(), Error> {
+        self.ticked = (Instant::now(), self.place.log, self.stream.committed());
+        // While records wait, later states and positions replace each other, which bounds the memory.
+        if self.backlog.is_empty() && !self.has_all {
+            self.gather()?;
+        }
+        if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
+            self.probe = Some((self.log.last().boxed_local(), self.place.log));
+        }
+        self.downloads.forget_old();
+        self.check_fitness();
+        self.check_voters();
+        self.tell();
+        self.beat().await;
+        self.store_if_due().await
+    }
+
+    /// Stores the place now.
+    async fn store(&mut self) -> Result<(), Error> {
+        self.finish_storing().await?;
+        self.must_store = false;
+        self.place.write(self.node.directory())
+    }
+
+    /// Stores the place on another thread: on a busy disk, its syncs would hold up all commits.
+    async fn store_if_due(&mut self) -> Result<(), Error> {
+        // After a crash, the log must still have the records since the stored place.
+        let (time, bytes) = self.stored;
+        let is_due = time.elapsed() >= INTERVAL && bytes > 0 || bytes > self.node.cluster.settings().keep / 4;
+        if is_due && self.storing.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.finish_storing().await?;
+            self.stored = (Instant::now(), self.bytes as u64);
+            let (place, directory) = (self.place.clone(), self.node.directory().to_owned());
+            self.storing = Some(tokio::task::spawn_blocking(move || place.write(&directory)));
+        }
+        Ok(())
+    }
+
+    async fn finish_storing(&mut self) -> Result<(), Error> {
+        let Some(storing) = self.storing.take() else { return Ok(()) };
+        storing.await.map_err(|error| Error::Thread(error.into()))?
+    }
+}
+
+/// Waits for the answer to the first record on its way.
+async fn first_answer(flights: &mut VecDeque<Flight>) -> Result<PublishAck, PublishError> {
+    match flights.front_mut() {
+        Some(flight) => flight.answer.as_mut().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for the response to a probe. Returns whether the log reaches the record that it must have.
+async fn probed(probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>) -> Result<bool, Error> {
+    match probe {
+        Some((last, known)) => Ok(last.await? >= *known),
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,42 @@
+//! Responds to what standbys ask the leader.
+
+use bytes::Bytes;
+use disruptor_engine::replica::Batch;
+
+use super::{Leading, Next};
+use crate::Error;
+use crate::replication::snapshot::Snapshot;
+use crate::replication::talk::{self, Ask};
+
+impl Leading<'_> {
+    pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
+        let Some(ask) = talk::decode(&request).filter(|_| self.node.talk.is_own(&request)) else {
+            return Ok(());
+        };
+        let (size, mut batch) = (self.record_size(), Batch::default());
+        let response = match ask {
+            Ask::Events { from } => {
+                // Only events that are in the log: another node may lead already.
+                self.source.read_stored(from..self.place.next, &mut batch, size)?;
+                Some(self.encoder.events(&batch))
+            }
+            Ask::Stored { term, from, to } if term == self.term.id => {
+                self.source.read_stored(from..to, &mut batch, size)?;
+                self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
+            }
+            Ask::Snapshot => {
+                self.downloads.begin(Snapshot::take(self.source, self.place)?, size).map(Bytes::from)
+            }
+            Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
+            Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
+                self.begin_end(Some(to), self.node.lease() * 4, Next::Open);
+                None
+            }
+            Ask::Handover { .. } | Ask::Stored { .. } | Ask::Progress => None,
+        };
+        if let Some((to, response)) = request.reply.zip(response) {
+            self.node.talk.answer(to, response).await;
+        }
+        Ok(())
+    }
+}

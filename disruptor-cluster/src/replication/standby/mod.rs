@@ -1,0 +1,443 @@
+//! A node that follows: it copies the log into its stream, and tells the leader what is on its disk.
+
+mod takeover;
+
+use std::time::Duration;
+
+use async_nats::Subscriber;
+use disruptor_engine::replica::Source;
+use disruptor_engine::{Sequence, Stream};
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::Instant;
+
+use super::copy::{StreamCopy, Taken};
+use super::join::Step;
+use super::log::{Entry, Log, Stored};
+use super::node::{Next, Node, PAUSE};
+use super::place::Place;
+use super::recent::Recent;
+use super::talk::{Ack, Ask, TermBeat};
+use super::term::{Ballot, majority};
+use crate::Error;
+use takeover::Takeover;
+
+/// The interval at which the place is stored.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The records for which a standby asks at once. One at a time would be slower than the leader writes.
+const READ_AHEAD: usize = 8;
+
+/// The records after which a standby looks for commands and heartbeats again.
+const ROUND: u64 = 64;
+
+/// What a standby knows while it follows.
+struct Standby<'a> {
+    node: &'a mut Node,
+    log: &'a Log,
+    copy: StreamCopy<'a>,
+    takeover: Takeover,
+    /// Overheard records, while this replica keeps up. On a slow link they would hold up those that it needs.
+    recent: Option<Recent>,
+    /// Whether to ask where the log ends, as no leader may have told.
+    must_look: bool,
+    /// Whether the log doesn't continue this replica's history, so that only a leader can.
+    is_detached: bool,
+    /// Whether to ask the leader for that now, and when that has last failed.
+    joins: bool,
+    join_failed: Option<Instant>,
+    /// The id of a term whose acknowledged events differ from this replica's, and the first that does.
+    diverged: Option<(u64, Sequence)>,
+    /// How many records to ask for at once. After a problem it begins with one, as the link may be slow.
+    read_ahead: usize,
+    /// The number of the last record that is known to be written, with its checksum if a leader has told it.
+    announced: (u64, Option<u32>),
+    /// The last heartbeat of a leader that this replica may follow: when it came, and what it said.
+    beat: Option<(Instant, Option<TermBeat>)>,
+    /// The sequence after the last event of which the leader has told.
+    end: Sequence,
+    /// Whether a heartbeat has come since the last acknowledgement, and when that was sent with which content.
+    owes_ack: bool,
+    acked: (Instant, Ack),
+    problem: Option<String>,
+    opened: Instant,
+    /// When the place was stored, and its epoch, term and rank.
+    stored: (Instant, (u64, u64, Ballot)),
+    /// Whether records came since.
+    is_unsaved: bool,
+}
+
+/// Returns the part of a place that must be on the disk before the leader hears of it.
+fn promises(place: &Place) -> (u64, u64, Ballot) {
+    (place.epoch(), place.term_id(), place.rank())
+}
+
+impl Node {
+    /// Follows the log until this node leads, or until the stream's files must be changed.
+    pub(super) async fn follow(
+        &mut self,
+        log: &Log,
+        stream: &Stream,
+        source: &mut Source,
+        place: &mut Place,
+    ) -> Result<Next, Error> {
+        let now = Instant::now();
+        let copy = StreamCopy::new(stream, source, place, self.is_quorum())?;
+        let mut standby = Standby {
+            takeover: Takeover::new(copy.place, self.own_name()),
+            node: self,
+            log,
+            recent: None,
+            must_look: true,
+            is_detached: copy.place.needs_snapshot,
+            joins: true,
+            join_failed: None,
+            diverged: None,
+            read_ahead: READ_AHEAD,
+            announced: (0, None),
+            beat: None,
+            end: 0,
+            owes_ack: false,
+            acked: (now, Ack::default()),
+            problem: None,
+            opened: now,
+            stored: (now, promises(copy.place)),
+            is_unsaved: false,
+            copy,
+        };
+        let result = standby.run().await;
+        let stored = standby.store();
+        // A full disk must not keep a node from stopping.
+        result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) })
+    }
+}
+
+impl Standby<'_> {
+    async fn run(&mut self) -> Result<Next, Error> {
+        let mut beats = self.node.talk.hear_beats().await?;
+        self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
+        loop {
+            self.hear_all(&mut beats).await;
+            if self.is_behind() {
+                match self.read_on().await {
+                    Ok(None) => {}
+                    Ok(Some(next)) => return Ok(next),
+                    Err(Error::Log) => self.detach(),
+                    Err(error @ Error::Nats { .. }) => {
+                        if self.pause(&error).await {
+                            return Ok(Next::Stop);
+                        }
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            self.settle().await?;
+            if let Some(next) = self.is_done()? {
+                return Ok(next);
+            }
+            let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
+            tokio::select! {
+                // Commands first: a busy leader always has a new heartbeat. That counts even if it is only read
+                // after this node was due.
+                biased;
+                command = self.node.commands.recv() => {
+                    if self.node.obey(command) {
+                        return Ok(Next::Stop);
+                    }
+                    self.ask_to_lead().await;
+                }
+                beat = beats.next() => match beat {
+                    Some(beat) => self.hear(&beat).await,
+                    None => beats = self.node.talk.hear_beats().await?,
+                },
+                () = std::future::ready(()), if self.is_behind() => {}
+                () = tokio::time::sleep_until(due) => match self.take_over().await {
+                    Ok(true) => return Ok(Next::Lead),
+                    Ok(false) => {}
+                    Err(error @ (Error::Nats { .. } | Error::Log)) => {
+                        if self.pause(&error).await {
+                            return Ok(Next::Stop);
+                        }
+                    }
+                    Err(error) => return Err(error),
+                },
+                () = tokio::time::sleep_until(check) => {}
+            }
+        }
+    }
+
+    /// Returns what comes next if this node has left, or if its host should get the stream again.
+    fn is_done(&self) -> Result<Option<Next>, Error> {
+        if let Some(until) = self.node.leaves_until {
+            let voters = self.copy.place.voters();
+            let is_needed = voters.len() > 1 && voters.iter().any(|node| node == self.node.own_name());
+            return Ok((!is_needed || Instant::now() >= until).then_some(Next::Stop));
+        }
+        match self.node.host.problem() {
+            Some(reason) if self.opened.elapsed() >= self.node.lease() * 2 => Err(Error::Unfit { reason }),
+            _ => Ok(None),
+        }
+    }
+
+    /// Takes all heartbeats that are there, or this replica would fall behind while it reads.
+    async fn hear_all(&mut self, beats: &mut Subscriber) {
+        while let Some(Some(beat)) = beats.next().now_or_never() {
+            self.hear(&beat).await;
+        }
+    }
+
+    async fn hear(&mut self, message: &async_nats::Message) {
+        let Some((beat, term)) = self.node.talk.read_beat(message) else { return };
+        // A former leader learns from the acknowledgement that there is a later term.
+        self.owes_ack = true;
+        let place = &self.copy.place;
+        let is_current = |it: TermBeat| it.term == place.term_id() || it.ballot > place.ballot();
+        if !term.map_or(beat.epoch >= place.epoch(), is_current) {
+            return;
+        }
+        let has_diverged = self.diverged.is_some_and(|(id, _)| id == term.map_or(0, |it| it.term));
+        if !has_diverged {
+            self.diverged = None;
+            self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= PAUSE);
+        }
+        // A leader that this replica may have to refuse doesn't keep it from standing.
+        if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == place.term_id()) {
+            self.takeover.wait_for_leader();
+        }
+        if beat.log >= self.announced.0 {
+            self.announced = (beat.log, term.and_then(|it| it.checksum));
+        }
+        // A later term has no fewer records, unless the log was rebuilt.
+        self.must_look |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
+        (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
+        if !self.is_detached {
+            self.problem = None;
+        }
+        self.ask_to_lead().await;
+    }
+
+    fn is_behind(&self) -> bool {
+        self.must_look || if self.is_detached { self.joins } else { self.announced.0 > self.copy.place.log }
+    }
+
+    fn detach(&mut self) {
+        (self.is_detached, self.must_look, self.recent) = (true, false, None);
+        self.joins = self.diverged.is_none();
+        self.takeover.has_won = false;
+    }
+
+    /// Copies the next records, or takes the next step towards the leader's place. [`Error::Log`] says that the
+    /// log doesn't continue this replica's history.
+    async fn read_on(&mut self) -> Result<Option<Next>, Error> {
+        if self.must_look {
+            let (last, is_intact) = self.log.check(self.copy.place).await?;
+            (self.announced, self.must_look) = ((last, None), false);
+            if !is_intact && !self.is_detached {
+                return Err(Error::Log);
+            }
+            self.problem = self.problem.take().filter(|_| self.takeover.is_blocked);
+        }
+        if self.is_detached {
+            return if self.joins { self.join().await } else { Ok(None) };
+        }
+        if let Some(next) = self.read_records().await? {
+            return Ok(Some(next));
+        }
+        if self.is_behind() {
+            return Ok(None);
+        }
+        let place = &self.copy.place;
+        let is_forked = self.announced.0 == place.log
+            && self.announced.1.zip(place.checksum).is_some_and(|(theirs, own)| theirs != own);
+        let known_end = place.term.as_ref().map_or(0, |term| term.basis.end).max(place.next);
+        if is_forked || self.copy.promised() > known_end {
+            return Err(Error::Log);
+        }
+        if self.recent.is_none() && self.copy.is_quorum {
+            self.recent = Some(Recent::listen(self.log).await?);
+        }
+        Ok(self.takeover.has_won.then_some(Next::Lead))
+    }
+
+    async fn read_records(&mut self) -> Result<Option<Next>, Error> {
+        let (log, last) = (self.log, self.copy.place.log);
+        let count = self.announced.0.saturating_sub(last);
+        let link = self.copy.place.checksum.zip(self.announced.1).filter(|_| count > 0);
+        let overheard = link.and_then(|(from, to)| self.recent.as_ref()?.take(from, to, count));
+        let mut entries = if let Some(records) = overheard {
+            stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
+        } else {
+            self.recent = self.recent.take().filter(|_| count <= ROUND);
+            let numbers = stream::iter(last + 1..=last + count.min(ROUND));
+            numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
+        };
+        self.read_ahead = READ_AHEAD.min(self.read_ahead + 1);
+        while let Some(entry) = entries.next().await {
+            match entry {
+                Ok(Entry::Record(stored)) => match self.take(&stored)? {
+                    Taken::Yes => {}
+                    Taken::Foreign => return Err(Error::Log),
+                    Taken::After(next) => return Ok(Some(next)),
+                },
+                Ok(Entry::Removed) => return Err(Error::Log),
+                // The heartbeat may be older than a rollback.
+                Ok(Entry::Next) | Err(Error::Log) => {
+                    self.must_look = true;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
+        let record = stored.decode()?;
+        self.is_unsaved = true;
+        if !self.copy.place.counts(&record, &stored.stamp) {
+            // A late record is of an earlier epoch. A later one has begun in records that this replica lacks.
+            if stored.stamp.epoch > Some(self.copy.place.epoch()) {
+                return Ok(Taken::Foreign);
+            }
+            self.copy.place.skip();
+            return Ok(Taken::Yes);
+        }
+        let taken = self.copy.take(&record, &stored.stamp)?;
+        if taken == Taken::Yes {
+            self.takeover.note(&record, self.copy.place, self.node.own_name());
+        }
+        Ok(taken)
+    }
+
+    async fn join(&mut self) -> Result<Option<Next>, Error> {
+        self.is_unsaved = true;
+        match self.copy.join(&self.node.talk).await {
+            Ok(Step::More) => self.problem = None,
+            Ok(Step::Joined) => (self.is_detached, self.must_look, self.problem) = (false, true, None),
+            Ok(Step::After(next)) => return Ok(Some(next)),
+            Ok(Step::Diverged { term, leader, from }) => {
+                let (pipeline, nodes) = (self.node.name.clone(), [self.node.own_name().to_owned(), leader]);
+                self.problem = Some(Error::Diverged { pipeline, nodes, from }.to_string());
+                (self.diverged, self.joins) = (Some((term, from)), false);
+            }
+            Err(Error::Gap { .. }) => {
+                (self.joins, self.join_failed) = (false, Some(Instant::now()));
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        }
+        self.takeover.wait_for_leader();
+        Ok(None)
+    }
+
+    /// Returns the last heartbeat of the term that this replica has accepted.
+    fn term_beat(&self) -> Option<TermBeat> {
+        self.beat?.1.filter(|beat| beat.term == self.copy.place.term_id())
+    }
+
+    /// Waits for the disk, and then tells the leader, readers and operators what this replica has.
+    async fn settle(&mut self) -> Result<(), Error> {
+        self.copy.sync()?;
+        let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
+        let place = &mut *self.copy.place;
+        if is_established
+            && !self.is_detached
+            && place.term.as_ref().is_some_and(|it| place.next >= it.basis.end)
+        {
+            place.set_ranked();
+        }
+        if promises(place) != self.stored.1 {
+            self.store()?;
+        }
+        let standing = self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
+        self.acknowledge(standing.can_lead).await;
+        self.confirm()?;
+        self.tell();
+        if self.is_unsaved && self.stored.0.elapsed() >= INTERVAL {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    async fn acknowledge(&mut self, can_lead: bool) {
+        let place = &self.copy.place;
+        let ack = Ack {
+            node: self.node.own_name().to_owned(),
+            ballot: place.ballot(),
+            term: place.term_id(),
+            log: place.log,
+            next: (place.is_ranked() && !self.is_detached).then_some(place.next),
+            can_lead,
+            is_leaving: self.node.leaves_until.is_some(),
+            diverges_at: self.diverged.map(|(_, from)| from),
+        };
+        let is_repeated = self.owes_ack && self.acked.0.elapsed() >= self.node.lease() / 10;
+        if ack != self.acked.1 || is_repeated {
+            self.node.talk.ack(&ack).await;
+            (self.acked, self.owes_ack) = ((Instant::now(), ack), false);
+        }
+    }
+
+    /// Lets readers have the events that no failover can take back.
+    fn confirm(&mut self) -> Result<(), Error> {
+        let place = &self.copy.place;
+        let committed = match &place.term {
+            _ if self.is_detached => return Ok(()),
+            Some(term) if self.copy.is_quorum => {
+                let votes = |node: &str| term.voters.iter().any(|voter| voter == node);
+                let leader_votes = place.leader.as_ref().is_some_and(|leader| votes(&leader.node));
+                // If this replica and the leader are a majority, there is no need to wait for its word.
+                let is_majority =
+                    majority(term.voters.len()) <= 2 && leader_votes && votes(self.node.own_name());
+                if is_majority && place.is_ranked() && !place.is_leader() {
+                    place.next
+                } else {
+                    self.term_beat().map_or(0, |beat| beat.committed).min(place.next)
+                }
+            }
+            _ => place.next,
+        };
+        Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
+    }
+
+    /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each heartbeat,
+    /// since a message can be lost.
+    async fn ask_to_lead(&mut self) {
+        if !self.is_detached && self.node.wants_to_lead() {
+            self.node.talk.tell(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
+        }
+    }
+
+    /// Waits a little after a problem. Returns whether the node should stop.
+    async fn pause(&mut self, problem: &Error) -> bool {
+        (self.must_look, self.read_ahead, self.recent) = (true, 1, None);
+        self.node.pause(problem).await
+    }
+
+    fn store(&mut self) -> Result<(), Error> {
+        // Otherwise, a crash could lose events that the place says are there.
+        self.copy.sync()?;
+        self.copy.replica.store()?;
+        self.copy.place.write(self.node.directory())?;
+        (self.stored, self.is_unsaved) = ((Instant::now(), promises(self.copy.place)), false);
+        Ok(())
+    }
+
+    fn tell(&mut self) {
+        let place = &self.copy.place;
+        let next = if self.copy.is_quorum { self.copy.promised().min(place.next) } else { place.next };
+        let lag = (self.end - place.next).max(0) as u64;
+        let unfit = self.node.host.problem().map(|reason| Error::Unfit { reason }.to_string());
+        let problem = unfit.or_else(|| self.problem.clone());
+        let is_served = self.beat.is_some_and(|(time, term)| {
+            time.elapsed() <= self.node.lease()
+                && term.is_none_or(|it| it.is_serving && it.term == place.term_id())
+        });
+        // After a restart, the log still names this node.
+        let leader = place.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
+        self.node.tell(is_served && leader.is_some() && problem.is_none(), |status| {
+            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            (status.epoch, status.next, status.lag, status.problem) = (place.epoch(), next, lag, problem);
+        });
+    }
+}

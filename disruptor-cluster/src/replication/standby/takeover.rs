@@ -1,0 +1,254 @@
+//! How a standby becomes the leader: behind the log's last record, or by rebuilding the log from its replica.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Standby;
+use crate::Error;
+use crate::replication::election::{Candidate, Standing, Verdict};
+use crate::replication::log::{Entry, is_overtaken};
+use crate::replication::node::PAUSE;
+use crate::replication::place::Place;
+use crate::replication::record::{Encoder, Leader, Record};
+use crate::replication::stamp::Stamp;
+use crate::replication::term::{Ballot, MIN_QUORUM_VOTERS, Term};
+
+/// How long to wait for the response to the record with which this node takes over.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The pause after this node was refused as leader.
+const REFUSED: Duration = Duration::from_millis(50);
+
+/// The leases without a leader for which a node lets a replica with more events go first.
+const PATIENT_LEASES: u32 = 4;
+
+/// When a standby stands for leader, and how that has gone.
+#[derive(Debug)]
+pub(super) struct Takeover {
+    /// The id of the term for which this node has last stood.
+    bid: Option<u64>,
+    pub(super) has_won: bool,
+    /// Whether the last attempt has failed for want of other replicas.
+    pub(super) is_blocked: bool,
+    /// Whether nobody else can lead: the leader has handed over to this node, or was this node itself before
+    /// a restart.
+    is_due: bool,
+    /// When the leader has last sent a heartbeat. Its records don't count: they may be read late.
+    heard: Instant,
+    /// When this node can stand at the earliest.
+    not_before: Instant,
+    /// Whether it has let others stand first since the last heartbeat.
+    has_given_way: bool,
+    /// Whether it has just made sure that the log doesn't continue its history.
+    has_rechecked: bool,
+}
+
+impl Takeover {
+    pub(super) fn new(place: &Place, own_name: &str) -> Self {
+        // A clone of the leader's disk has another name.
+        let is_due = place.is_leader() && place.leader.as_ref().is_some_and(|it| it.node == own_name);
+        Self { is_due, ..Self::waiting(None) }
+    }
+
+    fn waiting(bid: Option<u64>) -> Self {
+        Self {
+            bid,
+            has_won: false,
+            is_blocked: false,
+            is_due: false,
+            heard: Instant::now(),
+            not_before: Instant::now(),
+            has_given_way: false,
+            has_rechecked: false,
+        }
+    }
+
+    /// Begins the lease again, because a leader lives.
+    pub(super) fn wait_for_leader(&mut self) {
+        *self = Self { is_due: self.is_due, has_won: self.has_won, ..Self::waiting(self.bid) };
+    }
+
+    /// Notes what a record that was copied says about who leads.
+    pub(super) fn note(&mut self, record: &Record, place: &mut Place, own_name: &str) {
+        match record {
+            Record::Leader(leader) => {
+                self.has_won = self.bid == Some(place.term_id());
+                if self.has_won {
+                    place.won = place.term_id();
+                }
+                self.is_due = place.is_leader() && leader.node == own_name;
+                if !self.is_due {
+                    self.wait_for_leader();
+                }
+            }
+            Record::Handover { to } => self.is_due = to.as_ref().is_none_or(|to| to == own_name),
+            Record::Events { .. } | Record::Progress(_) | Record::State(_) | Record::Extension(_) => {}
+        }
+    }
+}
+
+impl Standby<'_> {
+    /// Returns when this node stands for leader if it hears of none until then.
+    pub(super) fn due(&mut self) -> Instant {
+        let Takeover { is_due, heard, not_before, .. } = self.takeover;
+        let is_first = self.copy.place.leader.is_none();
+        // Before a rebuild, the other replicas get a lease to start.
+        let is_at_once = is_first || is_due && !self.is_detached || self.node.resolves();
+        not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
+    }
+
+    /// Stands for leader, if this node may. Returns whether it leads.
+    pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
+        if !self.node.can_lead() {
+            self.takeover.not_before = Instant::now() + PAUSE;
+            // This shows whether NATS is away, which would be the problem to report.
+            self.must_look = true;
+            return Ok(false);
+        }
+        let is_forced = self.node.resolves();
+        if !is_forced && (self.rechecks() || self.gives_way().await) {
+            return Ok(false);
+        }
+        // A disk that can't take this can't take events either.
+        self.store()?;
+        // The end of the log comes first: a node that takes over after the poll then makes this bid fail.
+        let is_rebuild = is_forced || self.is_detached;
+        let (after, last) = if is_rebuild { self.last_record().await? } else { (self.copy.place.log, None) };
+        let lease = self.node.lease();
+        let candidate = Candidate {
+            own: self.node.show(self.copy.place, self.copy.replica.next_sequence(), !is_rebuild),
+            voters: self.copy.place.voters(),
+            is_quorum: self.copy.is_quorum,
+            is_patient: !(self.takeover.is_due && !is_rebuild)
+                && self.takeover.heard.elapsed() < lease * PATIENT_LEASES,
+        };
+        let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
+        let responses = candidate.poll(&self.node.talk, timeout).await;
+        // Whatever comes of this, the log then says who leads.
+        (self.must_look, self.takeover.has_rechecked) = (true, false);
+        if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
+            self.takeover.not_before = Instant::now() + REFUSED.mul_f64(1.0 + fastrand::f64());
+            return Ok(false);
+        }
+        self.takeover.is_due = false;
+        let own = &candidate.own;
+        let known = responses.iter().filter(|_| is_rebuild).chain([own]);
+        let last_term = last.as_ref().and_then(Stamp::term).map(|term| term.ballot);
+        let generations = known.clone().map(|it| it.ballot).chain(last_term).map(|ballot| ballot.generation);
+        let epochs = responses.iter().chain([own]).map(|it| it.epoch).chain(last.and_then(|it| it.epoch));
+        let generation = if is_forced { generations.max().unwrap_or(0) + 1 } else { own.ballot.generation };
+        let term = Term {
+            ballot: Ballot { generation, epoch: epochs.max().unwrap_or(0) + 1 },
+            id: random_id(),
+            basis: own.history,
+            voters: if is_forced { vec![own.node.clone()] } else { candidate.next_voters(&responses) },
+            is_rebuild,
+        };
+        self.bid(term, after).await
+    }
+
+    /// Reads the log once more before it is given up: a NATS server that was catching up may have answered.
+    fn rechecks(&mut self) -> bool {
+        let rechecks = self.is_detached && !self.copy.place.needs_snapshot && !self.takeover.has_rechecked;
+        if rechecks {
+            (self.is_detached, self.must_look, self.takeover.has_rechecked) = (false, true, true);
+        }
+        rechecks
+    }
+
+    /// Whether this node lets another one stand first, because the server that leads the log is on its
+    /// machine: if that was lost, nothing could be written for seconds.
+    async fn gives_way(&mut self) -> bool {
+        if self.takeover.is_due || self.takeover.has_given_way || self.copy.place.leader.is_none() {
+            return false;
+        }
+        let (lease, nearest) = (self.node.lease(), self.node.cluster.nearest_server());
+        let leader = tokio::time::timeout(lease / 5, self.log.leader()).await;
+        let gives_way = nearest.is_some() && leader.is_ok_and(|leader| leader.ok().flatten() == nearest);
+        if gives_way {
+            (self.takeover.has_given_way, self.takeover.not_before) = (true, Instant::now() + lease / 4);
+        }
+        gives_way
+    }
+
+    /// Returns the number of the log's last record, and its headers if it is there.
+    async fn last_record(&self) -> Result<(u64, Option<Stamp>), Error> {
+        let last = self.log.last().await?;
+        let entry = if last == 0 { Entry::Next } else { self.log.get_surely(last).await? };
+        Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
+    }
+
+    /// Decides from the poll, and reports what is in the way.
+    fn may_stand(
+        &mut self,
+        candidate: &Candidate,
+        responses: &[Standing],
+        after: u64,
+        last: Option<&Stamp>,
+    ) -> bool {
+        let place = &self.copy.place;
+        // Without three voters, only the log can show that others have gone on without this replica.
+        let is_outrun = candidate.voters.len() < MIN_QUORUM_VOTERS
+            && last.is_some_and(|last| {
+                let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
+                let is_further = after > place.log && !place.is_leader();
+                !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false)
+            });
+        let problem = match candidate.judge(responses) {
+            Verdict::Stand if is_outrun => Some(Error::Gap { next: place.next }),
+            Verdict::Stand => return true,
+            Verdict::Defer => self.is_detached.then_some(Error::Log),
+            Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
+        };
+        self.takeover.is_blocked = problem.is_some();
+        self.problem = problem.map(|problem| problem.to_string());
+        false
+    }
+
+    /// Writes that this node leads, which succeeds only if the log still ends with the record `after`.
+    async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
+        let (settings, place) = (self.node.cluster.settings(), &mut *self.copy.place);
+        // Retention may have removed events that were never in the log.
+        let logged = place.next.max(self.copy.stream.first_sequence()?);
+        let record = Record::Leader(Leader {
+            epoch: term.ballot.epoch,
+            node: settings.node.clone(),
+            instance: place.instance,
+            url: settings.url.clone(),
+            next: if term.is_rebuild { term.basis.end } else { logged },
+        });
+        self.takeover.bid = Some(term.id);
+        let message = Encoder::default().record(&record);
+        let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term));
+        let response = self.log.append(message, &stamp, after).await?;
+        // Without a response, the log shows whether this node leads.
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+        match response.map_err(|late| Error::nats("take over", late))? {
+            Ok(accepted) if accepted.sequence == after + 1 => {
+                (place.log, place.won, place.needs_snapshot) = (after, term.id, false);
+                place.pass(&record, &stamp);
+                if term.is_rebuild {
+                    self.node.host.log(&format!(
+                        "rebuilt the log in NATS from this replica, which has the events below {}",
+                        term.basis.end
+                    ));
+                }
+                Ok(true)
+            }
+            Err(error) if !is_overtaken(&error) => Err(Error::nats("take over", error)),
+            _ => {
+                // What this node hasn't read may be of the former leader or of another one.
+                self.takeover.not_before = Instant::now() + if term.is_rebuild { PAUSE } else { REFUSED };
+                Ok(false)
+            }
+        }
+    }
+}
+
+/// Returns the id of a new term. It comes from the system: a generator in memory would be cloned with a
+/// running machine.
+fn random_id() -> u64 {
+    use rand::TryRng;
+    rand::rngs::SysRng.try_next_u64().unwrap_or_else(|_| fastrand::u64(..)).max(1)
+}

@@ -1,0 +1,112 @@
+//! Notes: small named values beside the events, which are replicated with them.
+//!
+//! A note is stored as the saved state of a consumer that has no position, in `consumers/_note-NAME`. So it
+//! holds back no retention, and reaches standbys in the records that carry saved states.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use event_listener::Event;
+
+use crate::stream::{StreamCore, wait};
+use crate::{Error, Stream};
+
+/// What the name of a note's consumer begins with.
+pub(crate) const PREFIX: &str = "_note-";
+
+/// How many notes were saved since the stream was opened, and how many of those are replicated.
+#[derive(Debug, Default)]
+pub(crate) struct Notes {
+    saved: AtomicU64,
+    replicated: AtomicU64,
+    has_source: AtomicBool,
+    changed: Event,
+}
+
+/// Tells a replication when notes are saved, and takes its confirmations.
+#[derive(Clone, Debug)]
+pub struct NoteWatch(Arc<StreamCore>);
+
+impl NoteWatch {
+    pub(crate) fn new(core: Arc<StreamCore>) -> Self {
+        // Relaxed: the flag guards no other data.
+        core.notes.has_source.store(true, Ordering::Relaxed);
+        Self(core)
+    }
+
+    /// Returns the number of notes that were saved since the stream was opened.
+    #[must_use]
+    pub fn saved(&self) -> u64 {
+        // Acquire: pairs with the Release in `save_note`, so this thread finds that note.
+        self.0.notes.saved.load(Ordering::Acquire)
+    }
+
+    /// Waits in an async task until more than `known` notes are saved.
+    pub async fn wait(&self, known: u64) {
+        loop {
+            let listener = self.0.notes.changed.listen();
+            if self.saved() > known {
+                return;
+            }
+            listener.await;
+        }
+    }
+
+    /// Says that this many notes are replicated.
+    pub fn confirm(&self, count: u64) {
+        // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
+        if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
+            self.0.notes.changed.notify(usize::MAX);
+        }
+    }
+}
+
+impl Notes {
+    /// Wakes the threads that wait, because the stream is closed.
+    pub(crate) fn wake(&self) {
+        self.changed.notify(usize::MAX);
+    }
+}
+
+impl Stream {
+    /// Saves a small value durably under a name, which is like a consumer's and has at most 90 bytes. The
+    /// replicas of the stream get it, too: see [`wait_for_notes`](Self::wait_for_notes).
+    ///
+    /// # Errors
+    /// Returns [`Error::Name`] if the name isn't valid, and [`Error::Io`] if the note can't be written.
+    pub fn save_note(&self, name: &str, value: &[u8]) -> Result<(), Error> {
+        let core = self.core();
+        core.consumers.get_or_add(&format!("{PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
+        // Release: pairs with the Acquire in `NoteWatch::saved`.
+        core.notes.saved.fetch_add(1, Ordering::Release);
+        core.notes.wake();
+        Ok(())
+    }
+
+    /// Returns the value that was last [saved](Self::save_note) under this name.
+    ///
+    /// # Errors
+    /// Returns [`Error::Damaged`] or [`Error::Io`] if the note can't be read.
+    pub fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        let Some(note) = self.core().consumers.get(&format!("{PREFIX}{name}")) else { return Ok(None) };
+        Ok(note.load_snapshot()?.map(|(_, value)| value))
+    }
+
+    /// Waits until all saved notes are replicated. Returns false after `limit`, or if the stream is closed
+    /// first. For a stream that isn't replicated, this returns true at once.
+    #[must_use]
+    pub fn wait_for_notes(&self, limit: Duration) -> bool {
+        let (core, notes) = (self.core(), &self.core().notes);
+        // Relaxed: none of these guards other data.
+        let saved = notes.saved.load(Ordering::Relaxed);
+        let check = || {
+            if !notes.has_source.load(Ordering::Relaxed) || notes.replicated.load(Ordering::Relaxed) >= saved
+            {
+                return Some(true);
+            }
+            core.is_closed().then_some(false)
+        };
+        wait(&notes.changed, Instant::now().checked_add(limit), check).unwrap_or(false)
+    }
+}
