@@ -71,6 +71,11 @@ impl Definition {
         self.set("max_event", size.into())
     }
 
+    /// Sets whether the servers of a cluster have replicas: `local`, `async` or `quorum`.
+    pub fn consistency(self, consistency: impl Into<String>) -> Self {
+        self.set("consistency", consistency.into())
+    }
+
     fn set(mut self, key: &'static str, value: impl Into<Value>) -> Self {
         self.settings.insert(key, value.into());
         self

@@ -1,16 +1,17 @@
 //! A node's connection to the NATS servers.
 
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::{self};
-use async_nats::{Client, Event};
+use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
-use crate::{Error, Settings};
+use crate::list::List;
+use crate::{Access, Error, Settings};
 
 /// The time in which JetStream answers.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -21,6 +22,9 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 /// The first pause before a node looks again whether its nearest server is back, and the last one.
 const RETURN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
+/// How often a node without a connection asks the servers why.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A node's connection to the NATS servers, which replicated streams share.
 #[derive(Debug)]
 pub struct Cluster {
@@ -28,9 +32,22 @@ pub struct Cluster {
     client: Client,
     context: jetstream::Context,
     disconnects: Disconnects,
-    nearest: Arc<Mutex<Option<String>>>,
+    link: Arc<Mutex<Link>>,
+    /// The list of pipelines as it was last read.
+    pub(crate) last_list: Mutex<Option<List>>,
     /// Ends last: the connection uses it.
     runtime: Option<Runtime>,
+}
+
+/// What the node has found out about its connection.
+#[derive(Debug, Default)]
+struct Link {
+    /// The name of the server with the first address.
+    nearest: Option<String>,
+    /// Why there is no connection, with a remedy if waiting doesn't help.
+    fault: Option<(String, Option<&'static str>)>,
+    /// The last complaint about a subject that the user may not use. Such requests get no answer.
+    denial: Option<(String, Instant)>,
 }
 
 impl Cluster {
@@ -40,7 +57,18 @@ impl Cluster {
     /// Returns [`Error::Setting`] if a setting is wrong, [`Error::Nats`] if an address is, and
     /// [`Error::Thread`] if the system can't start a thread.
     pub fn connect(settings: Settings) -> Result<Arc<Self>, Error> {
+        Self::connect_with(settings, &Access::default())
+    }
+
+    /// Does what [`connect`](Self::connect) does, with credentials or certificates from files.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect), and [`Error::Refused`] if a file can't be used.
+    pub fn connect_with(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
         settings.check()?;
+        let (servers, login) = access.options(&settings.servers)?;
+        let login = login.name(&settings.node).connection_timeout(PATIENCE);
+        let link = Arc::<Mutex<Link>>::default();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("cluster")
@@ -48,16 +76,20 @@ impl Cluster {
             .build()
             .map_err(Error::Thread)?;
         let (disconnects, watched) = watch::channel(0);
-        let options = async_nats::ConnectOptions::new()
-            .name(&settings.node)
+        let told = Arc::clone(&link);
+        let options = login
+            .clone()
             .retry_on_initial_connect()
             // The first server is usually on this machine, so that no other one takes the connection along.
             .retain_servers_order()
-            .connection_timeout(PATIENCE)
             .request_timeout(Some(PATIENCE))
             .event_callback(move |event| {
-                if matches!(event, Event::Disconnected) {
-                    disconnects.send_modify(|count| *count += 1);
+                match event {
+                    Event::Disconnected => disconnects.send_modify(|count| *count += 1),
+                    Event::ServerError(ServerError::Other(text)) if text.starts_with("Permissions") => {
+                        lock(&told).denial = Some((text, Instant::now()));
+                    }
+                    _ => {}
                 }
                 std::future::ready(())
             })
@@ -66,19 +98,54 @@ impl Cluster {
             .reconnect_delay_callback(|attempts| {
                 (Duration::from_millis(20) * attempts.min(100) as u32).min(LONGEST_PAUSE)
             });
-        let servers = settings.servers.clone();
         let client = runtime
-            .block_on(options.connect(servers))
+            .block_on(options.connect(servers.clone()))
             .map_err(|error| Error::nats("connect to the NATS servers", error))?;
         let context = runtime.block_on(async {
             ContextBuilder::new().timeout(PATIENCE).ack_timeout(PATIENCE).build(client.clone())
         });
-        let nearest = Arc::default();
-        if let Some(first) = settings.servers.first() {
-            runtime.spawn(stay_near(client.clone(), first.clone(), Arc::clone(&nearest)));
+        if let Some(first) = servers.first() {
+            runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
         }
-        let disconnects = Disconnects(watched);
-        Ok(Arc::new(Self { settings, client, context, disconnects, nearest, runtime: Some(runtime) }))
+        runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
+        let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
+        Ok(Arc::new(Self { settings, client, context, disconnects, link, last_list, runtime: Some(runtime) }))
+    }
+
+    /// Waits a moment for a connection, if there is none. `action` completes "cannot …" in the error.
+    ///
+    /// # Errors
+    /// Returns [`Error::Refused`] if the login or a certificate is the cause, and otherwise [`Error::Nats`].
+    pub fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
+        self.runtime().block_on(self.connected(action))
+    }
+
+    /// The client would keep a request until it is connected, so one that has failed could still have effect.
+    pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
+        let deadline = Instant::now() + PATIENCE;
+        while self.client.connection_state() != State::Connected {
+            if Instant::now() >= deadline {
+                return Err(match lock(&self.link).fault.clone() {
+                    Some((reason, Some(remedy))) => Error::Refused { action, reason, remedy },
+                    Some((reason, None)) => Error::nats(action, reason),
+                    None => Error::nats(action, "no NATS server answers"),
+                });
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the error of a request that got no answer.
+    pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
+        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * PATIENCE) {
+            Some((reason, _)) => {
+                let remedy = "let the NATS user publish and subscribe to `disruptor.>`, `$JS.>`, `$KV.>` \
+                              and `_INBOX.>`";
+                Error::Refused { action, reason, remedy }
+            }
+            None => Error::nats(action, error),
+        }
     }
 
     /// Returns the settings of this node.
@@ -87,7 +154,8 @@ impl Cluster {
         &self.settings
     }
 
-    /// Returns the number of servers that keep each stream.
+    /// Returns the number of servers that keep each stream. Only a server that has answered tells whether it
+    /// belongs to a cluster, so ask it something first.
     pub(crate) fn replicas(&self) -> usize {
         let is_cluster = self.client.server_info().cluster.is_some();
         self.settings.replicas.unwrap_or(if is_cluster { 3 } else { 1 })
@@ -96,7 +164,7 @@ impl Cluster {
     /// Returns the name of the first server in the settings, which is the one on this machine, if it has ever
     /// answered. The present connection may lead to another one.
     pub(crate) fn nearest_server(&self) -> Option<String> {
-        self.nearest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.link).nearest.clone()
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -135,16 +203,16 @@ impl Disconnects {
 
 /// Finds out which server has the first address, and returns to it after it was away: that server is lost
 /// only together with this node.
-async fn stay_near(client: Client, address: String, nearest: Arc<Mutex<Option<String>>>) {
+async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
     let mut pause = RETURN.0;
     loop {
-        let known = nearest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = lock(&link).nearest.clone();
         let present = client.server_info().server_name;
         if known.as_ref() == Some(&present) {
             pause = RETURN.0;
-        } else if let Ok(first) = async_nats::ConnectOptions::new().connect(&address).await {
+        } else if let Ok(first) = login.clone().connect(address.clone()).await {
             let name = first.server_info().server_name;
-            *nearest.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.clone());
+            lock(&link).nearest = Some(name.clone());
             if name != present
                 && client.connection_state() == State::Connected
                 // A server that has just started needs a moment until it works.
@@ -157,6 +225,45 @@ async fn stay_near(client: Client, address: String, nearest: Arc<Mutex<Option<St
         }
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Finds out why there is no connection. The client retries in the background, and tells next to nothing.
+async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr>, link: Arc<Mutex<Link>>) {
+    loop {
+        tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
+        let mut faults = Vec::new();
+        if client.connection_state() != State::Connected {
+            let attempts = servers.iter().map(|address| async {
+                let error = login.clone().connect(address.clone()).await.err()?;
+                Some((format!("{}: {error}", address.as_url_str()), remedy(&error)))
+            });
+            faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
+        }
+        // A server that refuses says more than one that is down.
+        lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
+    }
+}
+
+/// Returns what to change if waiting doesn't help against this error.
+fn remedy(error: &ConnectError) -> Option<&'static str> {
+    match error.kind() {
+        ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
+            "give a login that NATS knows: in the address (`nats://user:password@host`), or with \
+             `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
+        ),
+        // A failed handshake counts as an error of input and output.
+        kind if kind == ConnectErrorKind::Tls || error.to_string().to_lowercase().contains("certificate") => {
+            Some(
+                "check `nats_ca_file` in `server.cluster`, and `nats_certificate_file` and `nats_key_file` \
+                 if NATS verifies its clients",
+            )
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Cluster {

@@ -1,15 +1,12 @@
-//! The pipelines that all nodes of a cluster have, in a key-value bucket of JetStream.
+//! Declaring, changing and deleting the pipelines that all nodes of a cluster have.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use async_nats::jetstream::context::CreateKeyValueErrorKind;
-use async_nats::jetstream::kv::{Config, CreateErrorKind, Operation, Store};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
-use crate::provision::log_name;
-use crate::{Cluster, Error};
+use crate::{Cluster, Content, Error, Listing, Slot};
 
 /// What all nodes know about a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,23 +23,16 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't answer.
     pub fn declare(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
-        let new = Declaration { id: fastrand::u64(1..), definition: definition.to_owned() };
-        self.runtime().block_on(async {
-            let store = self.declared().await?;
-            match store.create(name, encode(&new)).await {
-                Ok(_) => {
-                    self.announce().await;
-                    Ok(new)
-                }
-                Err(error) if error.kind() == CreateErrorKind::AlreadyExists => {
-                    let known = self.find(&store, name).await?;
-                    known.ok_or_else(|| {
-                        Error::nats("declare the pipeline", "another node has just deleted it")
-                    })
-                }
-                Err(error) => Err(Error::nats("declare the pipeline", error)),
+        loop {
+            let slot = self.slot_of(name)?;
+            if let Some(known) = slot.listing() {
+                return Ok(known.into());
             }
-        })
+            let new = Listing::new(definition);
+            if self.put_listing(name, &new, &slot)? {
+                return Ok((&new).into());
+            }
+        }
     }
 
     /// Gives a pipeline that is declared another definition.
@@ -50,15 +40,15 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't answer, or there is no such pipeline.
     pub fn declare_again(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
-        self.runtime().block_on(async {
-            let store = self.declared().await?;
-            let known = self.find(&store, name).await?;
-            let id = known.ok_or_else(|| Error::nats("change the pipeline", "it isn't declared"))?.id;
-            let new = Declaration { id, definition: definition.to_owned() };
-            store.put(name, encode(&new)).await.map_err(|error| Error::nats("change the pipeline", error))?;
-            self.announce().await;
-            Ok(new)
-        })
+        loop {
+            let slot = self.slot_of(name)?;
+            let known =
+                slot.listing().ok_or_else(|| Error::nats("change the pipeline", "it isn't declared"))?;
+            let new = known.changed_to(definition);
+            if self.put_listing(name, &new, &slot)? {
+                return Ok((&new).into());
+            }
+        }
     }
 
     /// Deletes a pipeline on all nodes, with its log. Returns false if there is none.
@@ -66,15 +56,8 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't answer.
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
-        self.runtime().block_on(async {
-            let store = self.declared().await?;
-            let Some(known) = self.find(&store, name).await? else { return Ok(false) };
-            store.delete(name).await.map_err(|error| Error::nats("delete the pipeline", error))?;
-            self.announce().await;
-            // If this fails, the log only takes room.
-            let _ = self.context().delete_stream(log_name(self.settings(), name, known.id)).await;
-            Ok(true)
-        })
+        let slot = self.slot_of(name)?;
+        slot.listing().map_or(Ok(false), |known| self.put_tombstone(name, known.id).map(|()| true))
     }
 
     /// Returns all declared pipelines.
@@ -82,24 +65,8 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't answer.
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
-        self.runtime().block_on(async {
-            let failed = |error: &dyn std::fmt::Display| Error::nats("read the declared pipelines", error);
-            let store = self.declared().await?;
-            let names: Vec<String> = store
-                .keys()
-                .await
-                .map_err(|error| failed(&error))?
-                .try_collect()
-                .await
-                .map_err(|error| failed(&error))?;
-            let mut declarations = BTreeMap::new();
-            for name in names {
-                if let Some(declaration) = self.find(&store, &name).await? {
-                    declarations.insert(name, declaration);
-                }
-            }
-            Ok(declarations)
-        })
+        let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
+        Ok(self.list(None)?.slots.into_iter().filter_map(declared).collect())
     }
 
     /// Whether a pipeline was declared and then deleted. A cluster that has lost its data knows nothing of
@@ -108,11 +75,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't answer.
     pub fn is_withdrawn(&self, name: &str) -> Result<bool, Error> {
-        self.runtime().block_on(async {
-            let entry = self.declared().await?.entry(name).await;
-            let entry = entry.map_err(|error| Error::nats("read a declared pipeline", error))?;
-            Ok(entry.is_some_and(|entry| entry.operation != Operation::Put))
-        })
+        Ok(matches!(self.slot_of(name)?.content, Content::Deleted(_)))
     }
 
     /// Waits until a node has changed the declared pipelines, for at most `limit`. Returns whether one has.
@@ -130,43 +93,18 @@ impl Cluster {
         format!("disruptor.{}.declared", self.settings().cluster)
     }
 
-    async fn announce(&self) {
+    pub(crate) async fn announce(&self) {
         // The others look regularly, too.
         let _ = self.client().publish(self.changes(), Default::default()).await;
     }
 
-    async fn find(&self, store: &Store, name: &str) -> Result<Option<Declaration>, Error> {
-        let value = store.get(name).await.map_err(|error| Error::nats("read a declared pipeline", error))?;
-        let read = |value: bytes::Bytes| {
-            serde_json::from_slice(&value).map_err(|error| Error::nats("read a declared pipeline", error))
-        };
-        value.map(read).transpose()
-    }
-
-    async fn declared(&self) -> Result<Store, Error> {
-        let bucket = format!("disruptor-{}", self.settings().cluster);
-        if let Ok(store) = self.context().get_key_value(&bucket).await {
-            return Ok(store);
-        }
-        let config = Config {
-            bucket: bucket.clone(),
-            description: "the replicated pipelines of a disruptor cluster".to_owned(),
-            history: 1,
-            num_replicas: self.replicas(),
-            ..Config::default()
-        };
-        match self.context().create_key_value(config).await {
-            Ok(store) => Ok(store),
-            // Another node was quicker.
-            Err(error) if error.kind() != CreateKeyValueErrorKind::InvalidStoreName => {
-                let again = self.context().get_key_value(&bucket).await;
-                again.map_err(|_| Error::nats("create the list of pipelines", error))
-            }
-            Err(error) => Err(Error::nats("create the list of pipelines", error)),
-        }
+    fn slot_of(&self, name: &str) -> Result<Slot, Error> {
+        Ok(self.list(Some(name))?.slots.remove(name).unwrap_or_default())
     }
 }
 
-fn encode(declaration: &Declaration) -> bytes::Bytes {
-    serde_json::to_vec(declaration).expect("it has only texts as keys").into()
+impl From<&Listing> for Declaration {
+    fn from(listing: &Listing) -> Self {
+        Self { id: listing.id, definition: listing.definition.clone() }
+    }
 }

@@ -18,6 +18,34 @@ pub enum Error {
         /// The client's error.
         reason: String,
     },
+    /// NATS refuses this node or its request, until somebody changes a setting.
+    #[error("cannot {action}: {reason}; {remedy}")]
+    Refused {
+        /// What the node tried to do.
+        action: &'static str,
+        /// What NATS says.
+        reason: String,
+        /// What to change.
+        remedy: &'static str,
+    },
+    /// JetStream or the account has no room for another stream.
+    #[error(
+        "cannot {action}: NATS has no room ({reason}). It reserves `keep` for each pipeline, even an empty \
+         one: lower `server.cluster.keep`, delete a pipeline, or raise `max_file_store` of nats-server or \
+         the limits of the account"
+    )]
+    NoRoom {
+        /// What the node tried to do.
+        action: &'static str,
+        /// What NATS says.
+        reason: String,
+    },
+    /// The log is missing, and the list of pipelines doesn't want it back.
+    #[error("the pipeline `{pipeline}` was deleted, or another one has its name now")]
+    Deleted {
+        /// The name of the pipeline.
+        pipeline: String,
+    },
     /// A record of the log can't be read.
     #[error("a record of the replicated stream can't be read: {reason}")]
     Record {

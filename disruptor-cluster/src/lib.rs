@@ -4,17 +4,22 @@
 //! pipelines. [`replication`] copies a stream to other nodes through NATS JetStream; one of them takes over when the
 //! leader is gone.
 
+mod access;
+mod api;
 mod cluster;
 mod declarations;
 mod error;
+mod list;
 pub mod membership;
 mod provision;
 pub mod replication;
 mod settings;
 
+pub use access::{Access, hide_login};
 pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
+pub use list::{Content, List, Listing, Slot};
 pub use settings::Settings;
 
 /// Compiles the programs of these pages.

@@ -1,39 +1,202 @@
-//! Creates the JetStream streams that hold the logs, and keeps their settings right.
+//! Creates the JetStream streams that hold the logs and the list, and keeps their settings right.
 
-use async_nats::jetstream::stream::{Config, StorageType, Stream};
+use std::collections::BTreeMap;
 
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType, Stream};
+use futures_util::{StreamExt, stream};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use crate::api::explain;
 use crate::{Cluster, Error, Settings};
 
+/// The room of the list in an account that requires a limit: enough for thousands of definitions.
+const LIST_BYTES: i64 = 8 << 20;
+
+/// The requests that are on their way at once when many streams or keys are read.
+pub(crate) const PARALLEL_REQUESTS: usize = 16;
+
 impl Cluster {
-    /// Opens the log of a pipeline, or creates it.
+    /// Opens the log of a pipeline, or creates it unless the list says that the pipeline is gone.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
-        let (context, settings) = (self.context(), self.settings());
+        self.open_log(pipeline, id).await.map_err(|error| match error {
+            // A server that restarts refuses for a moment, too, and replicas stay open during an outage.
+            Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
+            error => error,
+        })
+    }
+
+    async fn open_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
+        const ACTION: &str = "open the log";
+        let name = log_name(self.settings(), pipeline, id);
+        if let Some(mut info) = self.stream_info::<Value>(ACTION, &name).await? {
+            // Only upwards, so that nodes with different settings don't take turns at removing records.
+            let config = &mut info["config"];
+            if config["max_bytes"].as_i64().is_some_and(|bytes| (0..self.keep_bytes()).contains(&bytes)) {
+                config["max_bytes"] = self.keep_bytes().into();
+                // The smaller log still works, and `check_streams` reports it.
+                let _ = self.update_stream("enlarge the log", &name, config).await;
+            }
+        } else {
+            let deleted = || Error::Deleted { pipeline: pipeline.to_owned() };
+            if self.is_gone(pipeline, id).await? {
+                return Err(deleted());
+            }
+            self.add_log(pipeline, id).await?;
+            // A deletion in between has found no log to remove.
+            if self.has_tombstone(pipeline, id).await? {
+                self.delete_log(pipeline, id).await?;
+                return Err(deleted());
+            }
+        }
+        self.context().get_stream(name).await.map_err(|error| self.unanswered(ACTION, error))
+    }
+
+    /// Creates the log of a pipeline that is about to be declared, which shows whether NATS has room for it.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoRoom`] if it hasn't, and otherwise as [`list`](Self::list).
+    pub fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.runtime().block_on(async {
+            let name = log_name(self.settings(), pipeline, id);
+            match self.stream_info::<IgnoredAny>("create the log", &name).await? {
+                Some(_) => Ok(()),
+                None => self.add_log(pipeline, id).await,
+            }
+        })
+    }
+
+    /// Removes the log of a pipeline, if there is one.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    pub fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        self.runtime().block_on(self.delete_log(pipeline, id))
+    }
+
+    /// Gives the list and the logs of these pipelines the replicas and the room that they should have. Returns
+    /// a warning for each cause that is left.
+    pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
+        let settings = self.settings();
+        let list = ("the list of pipelines".to_owned(), list_name(settings), 0);
+        let logs = pipelines.iter().map(|(name, id)| {
+            (format!("the log of `{name}`"), log_name(settings, name, *id), self.keep_bytes())
+        });
+        let checks = stream::iter([list].into_iter().chain(logs)).map(|(title, name, bytes)| async move {
+            self.check_stream(&name, bytes).await.map(|cause| (cause, title))
+        });
+        let found: Vec<_> = self.runtime().block_on(checks.buffered(PARALLEL_REQUESTS).collect());
+        let mut causes = BTreeMap::<_, Vec<_>>::new();
+        for (cause, title) in found.into_iter().flatten() {
+            causes.entry(cause).or_default().push(title);
+        }
+        let warning = |(cause, titles): (String, Vec<String>)| match titles.len() {
+            1 => format!("{}: {cause}", titles[0]),
+            count => format!("{} and {} more: {cause}", titles[0], count - 1),
+        };
+        causes.into_iter().map(warning).collect()
+    }
+
+    /// Repairs a stream, and returns what is still wrong with it.
+    async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
+        // Whoever uses the stream reports that it is missing or doesn't answer.
+        let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
+        let (has, wanted) = (info["config"]["num_replicas"].as_u64()? as usize, self.replicas());
+        let config = &mut info["config"];
+        if has < wanted {
+            config["num_replicas"] = wanted.into();
+            let error = self.update_stream("add replicas", name, config).await.err()?;
+            return Some(format!("NATS keeps {has} of {wanted} replicas; {error}"));
+        }
+        if config["max_bytes"].as_i64().is_some_and(|has| (0..bytes).contains(&has)) {
+            config["max_bytes"] = bytes.into();
+            let error = self.update_stream("enlarge it to `keep`", name, config).await.err()?;
+            return Some(error.to_string());
+        }
+        // These are the replicas beside the one that answers.
+        let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
+        let online = 1 + others.iter().filter(|other| other["offline"] != true).count();
+        (online < wanted).then(|| {
+            format!(
+                "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add \
+                 a new one and remove the lost one from JetStream's peers"
+            )
+        })
+    }
+
+    async fn add_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "create the log";
+        let settings = self.settings();
         let config = Config {
             name: log_name(settings, pipeline, id),
             description: Some(format!("the replicated pipeline `{pipeline}`")),
             subjects: vec![log_subject(settings, pipeline, id)],
-            max_bytes: i64::try_from(settings.keep).unwrap_or(i64::MAX),
+            max_bytes: self.keep_bytes(),
             storage: StorageType::File,
             num_replicas: self.replicas(),
             allow_direct: true,
             deny_delete: true,
             ..Config::default()
         };
-        let stream = match context.get_stream(&config.name).await {
-            // Only upwards, so that nodes with different settings don't take turns at removing records.
-            Ok(stream) if (0..config.max_bytes).contains(&stream.cached_info().config.max_bytes) => {
-                let larger = Config { max_bytes: config.max_bytes, ..stream.cached_info().config.clone() };
-                let enlarged = context.update_stream(larger).await;
-                enlarged.map_err(|error| Error::nats("enlarge the log to `keep`", error))?;
-                stream
-            }
-            Ok(stream) => stream,
-            Err(_) => context
-                .get_or_create_stream(config)
-                .await
-                .map_err(|error| Error::nats("open the log", error))?,
+        self.add_stream(ACTION, &config).await?.map_err(|error| explain(ACTION, &error))
+    }
+
+    /// Creates the list as a key-value bucket. The client's own function hides why that fails.
+    pub(crate) async fn add_list(&self) -> Result<(), Error> {
+        const ACTION: &str = "create the list of pipelines";
+        let mut config = Config {
+            name: list_name(self.settings()),
+            description: Some("the replicated pipelines of a disruptor cluster".to_owned()),
+            subjects: vec![list_subject(self.settings(), ">")],
+            max_messages_per_subject: 1,
+            discard: DiscardPolicy::New,
+            storage: StorageType::File,
+            num_replicas: self.replicas(),
+            allow_rollup: true,
+            allow_direct: true,
+            deny_delete: true,
+            ..Config::default()
         };
-        Ok(stream)
+        let mut response = self.add_stream(ACTION, &config).await?;
+        if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
+            // The account allows streams of the size `keep`, or no log would work.
+            config.max_bytes = LIST_BYTES.min(self.keep_bytes());
+            response = self.add_stream(ACTION, &config).await?;
+        }
+        response.map_err(|error| explain(ACTION, &error))
+    }
+
+    async fn add_stream(
+        &self,
+        action: &'static str,
+        config: &Config,
+    ) -> Result<Result<(), async_nats::jetstream::Error>, Error> {
+        let subject = format!("STREAM.CREATE.{}", config.name);
+        Ok(match self.call_api::<IgnoredAny>(action, subject, config).await? {
+            // Another node, with other settings, was quicker.
+            Err(error) if error.error_code() == ErrorCode::STREAM_NAME_EXIST => Ok(()),
+            response => response.map(drop),
+        })
+    }
+
+    /// Takes the settings as JSON, so that those stay which the client doesn't know.
+    async fn update_stream(&self, action: &'static str, name: &str, config: &Value) -> Result<(), Error> {
+        let response = self.call_api::<IgnoredAny>(action, format!("STREAM.UPDATE.{name}"), config).await?;
+        response.map(drop).map_err(|error| explain(action, &error))
+    }
+
+    pub(crate) async fn delete_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "remove the log";
+        let subject = format!("STREAM.DELETE.{}", log_name(self.settings(), pipeline, id));
+        match self.call_api::<IgnoredAny>(ACTION, subject, &serde_json::json!({})).await? {
+            Err(error) if error.error_code() != ErrorCode::STREAM_NOT_FOUND => Err(explain(ACTION, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn keep_bytes(&self) -> i64 {
+        i64::try_from(self.settings().keep).unwrap_or(i64::MAX)
     }
 }
 
@@ -45,4 +208,14 @@ pub(crate) fn log_name(settings: &Settings, pipeline: &str, id: u64) -> String {
 /// Returns the subject of its records.
 pub(crate) fn log_subject(settings: &Settings, pipeline: &str, id: u64) -> String {
     format!("disruptor.{}.{pipeline}.log.{id}", settings.cluster)
+}
+
+/// Returns the name of the stream behind the bucket with the list.
+pub(crate) fn list_name(settings: &Settings) -> String {
+    format!("KV_disruptor-{}", settings.cluster)
+}
+
+/// Returns the subject of a key in that bucket.
+pub(crate) fn list_subject(settings: &Settings, key: &str) -> String {
+    format!("$KV.disruptor-{}.{key}", settings.cluster)
 }

@@ -1,11 +1,12 @@
 //! The settings of a node.
 
+use std::fmt;
 use std::time::Duration;
 
-use crate::Error;
+use crate::{Error, hide_login};
 
 /// The settings of a node that replicates streams.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Settings {
     /// The cluster's name. Several clusters can use the same NATS servers.
     pub cluster: String,
@@ -14,7 +15,8 @@ pub struct Settings {
     /// The address at which clients reach this node, such as `http://10.0.0.1:8080`.
     pub url: String,
     /// The addresses of NATS servers, such as `nats://10.0.0.1:4222`. One that answers is enough, and the
-    /// first is preferred: name that on this machine first.
+    /// first is preferred: name that on this machine first. An address can have a login:
+    /// `nats://user:password@host` or `nats://token@host`.
     pub servers: Vec<String>,
     /// The time without a sign of the leader after which another node takes over. The default is 1.5 s. The
     /// leader gives a sign five times as often.
@@ -24,6 +26,22 @@ pub struct Settings {
     /// The bytes that JetStream keeps of each stream. The default is 1 GiB. Nodes that need older events copy
     /// them from the leader.
     pub keep: u64,
+}
+
+/// Hides the logins in the addresses.
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, node, url, servers, lease, replicas, keep } = self;
+        f.debug_struct("Settings")
+            .field("cluster", cluster)
+            .field("node", node)
+            .field("url", url)
+            .field("servers", &servers.iter().map(|address| hide_login(address)).collect::<Vec<_>>())
+            .field("lease", lease)
+            .field("replicas", replicas)
+            .field("keep", keep)
+            .finish()
+    }
 }
 
 impl Default for Settings {

@@ -84,12 +84,7 @@ impl App {
 
     /// Writes a line to the log, which is the standard error.
     pub(crate) fn log(&self, line: std::fmt::Arguments<'_>) {
-        // Nobody can be told that the log can't be written.
-        let _ = writeln!(
-            std::io::stderr().lock(),
-            "{} {line}",
-            humantime::format_rfc3339_millis(SystemTime::now())
-        );
+        log(line);
     }
 
     /// Returns a receiver that turns true when the server stops.
@@ -145,6 +140,13 @@ impl Client {
         }
         self.requests.fetch_add(1, Ordering::Relaxed) < most
     }
+}
+
+/// Does what [`App::log`] does, for threads that begin before there is an [`App`].
+pub(crate) fn log(line: std::fmt::Arguments<'_>) {
+    // Nobody can be told that the log can't be written.
+    let _ =
+        writeln!(std::io::stderr().lock(), "{} {line}", humantime::format_rfc3339_millis(SystemTime::now()));
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

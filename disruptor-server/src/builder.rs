@@ -9,7 +9,7 @@ use disruptor_engine::{Engine, MessageType};
 use crate::http::Engines;
 use crate::pipeline::{Definition, Stage, StageKinds};
 use crate::server::read_config;
-use crate::{ClusterSettings, Error, Server, Token};
+use crate::{ClusterOptions, ClusterSettings, Error, Server, Token};
 
 /// The settings of a server: `Server::builder().data("data").start()`.
 #[derive(Clone, Debug)]
@@ -23,6 +23,7 @@ pub struct Builder {
     pub(crate) kinds: StageKinds,
     pub(crate) engines: Engines,
     pub(crate) cluster: Option<ClusterSettings>,
+    pub(crate) cluster_options: ClusterOptions,
     pub(crate) logs: bool,
     pub(crate) traces: Option<String>,
     pub(crate) stop_within: Duration,
@@ -39,6 +40,7 @@ impl Default for Builder {
             kinds: StageKinds::default(),
             engines: Engines::default(),
             cluster: None,
+            cluster_options: ClusterOptions::default(),
             logs: false,
             traces: None,
             stop_within: Duration::from_secs(30),
@@ -116,6 +118,12 @@ impl Builder {
     /// Joins a cluster. What these settings don't say comes from the configuration.
     pub fn cluster(self, settings: ClusterSettings) -> Self {
         Self { cluster: Some(settings), ..self }
+    }
+
+    /// Sets more for a server in a [cluster](Self::cluster). What these options don't say comes from the
+    /// configuration.
+    pub fn cluster_options(self, options: ClusterOptions) -> Self {
+        Self { cluster_options: options, ..self }
     }
 
     /// Writes a line for each request to the standard error, without queries, headers and data.

@@ -10,26 +10,37 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::pipeline::{Allowed, Defaults, Definition, Pipeline, StageKinds, check_together};
-use crate::{Error, Settings};
+use crate::settings::ServerTable;
+use crate::{ClusterOptions, Error, Settings};
 
 /// The configuration of `disruptor serve --config FILE`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Config {
+#[schemars(rename = "Config")]
+struct ConfigFile {
     /// The settings of the server.
-    pub(crate) server: Settings,
+    #[schemars(with = "Settings")]
+    server: ServerTable,
     /// What stages may use.
     allow: Allowed,
     /// What all pipelines of the file have in common.
     defaults: Defaults,
     /// The pipelines. The server creates those that don't exist.
+    pipelines: Vec<Definition>,
+}
+
+/// A configuration that is checked, and whose pipelines have their defaults.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Config {
+    pub(crate) server: Settings,
+    pub(crate) cluster_options: ClusterOptions,
     pub(crate) pipelines: Vec<Definition>,
 }
 
 /// Returns the JSON Schema of a server's configuration. `server.schema.json` has it, too.
 #[must_use]
 pub fn config_schema() -> String {
-    let schema = schemars::schema_for!(Config);
+    let schema = schemars::schema_for!(ConfigFile);
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
 
@@ -57,6 +68,12 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let mut server = json!(config.server);
     if server["bind"].is_null() {
         server["bind"] = crate::server::ADDRESS.into();
+    }
+    if let Some(cluster) = &config.server.cluster {
+        server["cluster"] = cluster.to_shown();
+        for (key, value) in json!(config.cluster_options).as_object().into_iter().flatten() {
+            server["cluster"][key] = value.clone();
+        }
     }
     for token in server["tokens"].as_array_mut().into_iter().flatten() {
         token["sha256"] = "***".into();
@@ -143,15 +160,16 @@ impl Config {
     }
 
     fn read(document: &Document, kinds: &mut StageKinds) -> Result<Self, Error> {
-        let mut config: Self = document.get()?;
+        let file: ConfigFile = document.get()?;
+        let (server, cluster_options) = file.server.split();
+        let mut config = Self { server, cluster_options, pipelines: Vec::new() };
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        add(kinds.allow(&config.allow).err().unwrap_or_default(), "/allow");
-        let pipelines = std::mem::take(&mut config.pipelines);
-        for (index, definition) in pipelines.into_iter().enumerate() {
-            let definition = definition.with_defaults(&config.defaults);
+        add(kinds.allow(&file.allow).err().unwrap_or_default(), "/allow");
+        for (index, definition) in file.pipelines.into_iter().enumerate() {
+            let definition = definition.with_defaults(&file.defaults);
             let place = format!("/pipelines/{index}");
             add(Pipeline::check(&definition, kinds).err().unwrap_or_default(), &place);
             if config.pipelines.iter().any(|other| other.name == definition.name) {
@@ -230,6 +248,21 @@ mod tests {
         assert!(!format!("{all:?}").contains("aaaa"), "{all:?}");
         let nats = json!(["nats://me:secret@10.0.0.1:4222/a@b", "nats://10.0.0.1"]);
         assert_eq!(without_passwords(&nats), json!(["nats://***@10.0.0.1:4222/a@b", "nats://10.0.0.1"]));
+    }
+
+    #[test]
+    fn all_keys_of_the_cluster_are_shown_without_logins_and_checked() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("server.yaml");
+        let text = "server:\n  cluster:\n    nats: ['me:se/cret@host']\n    redirect: true\n";
+        std::fs::write(&path, text).expect("written");
+        let all = config_settings(&path).expect("valid");
+        let value = |name: &str| all.iter().find(|it| it.name == name).map(|it| it.value.clone());
+        assert_eq!(value("server.cluster.redirect"), Some(json!(true)));
+        assert_eq!(value("server.cluster.nats"), Some(json!(["***@host"])));
+        assert!(!format!("{:?}", open(text)).contains("cret@"));
+        let error = open(&text.replace("redirect", "redirekt")).expect_err("misspelt");
+        assert!(error.contains("4:5") && error.contains("`redirect`"), "{error}");
     }
 
     #[test]

@@ -38,7 +38,7 @@ mod watch;
 pub use alerts::{Alert, AlertKind, AlertLevel};
 pub use auth::{Role, Token};
 pub use builder::Builder;
-pub use cluster::ClusterSettings;
+pub use cluster::{ClusterOptions, ClusterSettings};
 pub use config::{ConfigSetting, config_schema, config_settings};
 pub use error::Error;
 pub use http::openapi;

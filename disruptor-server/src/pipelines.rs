@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use disruptor_engine::{Message, Options, PublishError, Publisher, Receipt, Stream};
 
 use crate::app::lock;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, is_replica, moved_aside_from};
 use crate::letters::Settled;
-use crate::pipeline::{Definition, Pipeline, Problem, STREAM, StageKinds, read_definition};
+use crate::pipeline::{Definition, Pipeline, Problem, STREAM, StageKinds, remove_directory};
 
 /// The longest time that a request waits for a full ring, before it is asked to come again.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -84,13 +84,38 @@ pub(crate) enum Created {
     Other(Arc<Hosted>),
 }
 
-/// Why a pipeline keeps its definition.
+/// Why a pipeline isn't created, changed or deleted.
 #[derive(Debug)]
-pub(crate) enum ChangeError {
-    Missing,
+pub(crate) enum Refusal {
+    /// The definition has mistakes.
     Wrong(Vec<Problem>),
-    /// These stages are still handling an event.
-    Busy(Vec<String>),
+    /// Another pipeline has the name.
+    Conflict(Problem),
+    /// The same request can work later.
+    Later(Problem),
+    /// NATS has no room for the pipeline.
+    NoRoom(Problem),
+    /// A file can't be changed.
+    Failed(Problem),
+}
+
+impl Refusal {
+    pub(crate) fn problems(self) -> Vec<Problem> {
+        match self {
+            Self::Wrong(problems) => problems,
+            Self::Conflict(it) | Self::Later(it) | Self::NoRoom(it) | Self::Failed(it) => vec![it],
+        }
+    }
+
+    pub(crate) fn deleted_meanwhile() -> Self {
+        Self::Later(Problem::new("the pipeline was deleted meanwhile"))
+    }
+}
+
+impl From<Vec<Problem>> for Refusal {
+    fn from(problems: Vec<Problem>) -> Self {
+        Self::Wrong(problems)
+    }
 }
 
 /// All pipelines of a server. Each has a directory with its name.
@@ -115,10 +140,10 @@ impl Pipelines {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            if !Pipeline::exists(&entry.path()) {
+            if !Pipeline::exists(&entry.path()) || moved_aside_from(&name).is_some() {
                 continue;
             }
-            if read_definition(&entry.path()).is_ok_and(|definition| definition.is_replicated()) {
+            if is_replica(&entry.path()) {
                 failed.insert(name, vec![needs_cluster()]);
                 continue;
             }
@@ -163,23 +188,38 @@ impl Pipelines {
         lock(&self.failed).clone()
     }
 
+    /// Keeps others from creating, changing and deleting pipelines.
+    pub(crate) fn lock_changes(&self) -> MutexGuard<'_, ()> {
+        lock(&self.changes)
+    }
+
     /// Creates a pipeline, unless there is one with this name.
-    pub(crate) fn create(&self, definition: Definition) -> Result<Created, Vec<Problem>> {
+    pub(crate) fn create(&self, definition: Definition) -> Result<Created, Refusal> {
         if definition.is_replicated() {
             return self.cluster().ok_or_else(|| vec![needs_cluster()])?.create(&definition);
         }
-        let _one_at_a_time = lock(&self.changes);
+        let _one_at_a_time = self.lock_changes();
         if let Some(known) = self.get(&definition.name) {
             let is_same = *known.pipeline.definition() == definition;
             return Ok(if is_same { Created::Known(known) } else { Created::Other(known) });
         }
         // The check comes first: it also refuses names that lead out of the directory.
-        let kinds = self.kinds();
+        let (kinds, name) = (self.kinds(), definition.name.clone());
         Pipeline::check(&definition, &kinds)?;
-        let directory = self.directory.join(&definition.name);
-        if self.failure(&definition.name).is_none() {
-            let hosted = self.add(Pipeline::create(&directory, definition, &kinds)?);
-            return Ok(Created::New(hosted));
+        let directory = self.directory.join(&name);
+        // Opened as a local pipeline, a replica would take events that the others never get.
+        if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has(&name)) {
+            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
+            return Err(Refusal::Conflict(problem.help("choose another name")));
+        }
+        if self.failure(&name).is_none() || !Pipeline::exists(&directory) {
+            let is_new = !directory.exists();
+            let created = Pipeline::create(&directory, definition, &kinds);
+            if created.is_err() && is_new {
+                // It has no events, and the first error says more than this one would.
+                let _ = remove_directory(&directory);
+            }
+            return Ok(Created::New(self.add(created?)));
         }
         // It exists with its own definition, and couldn't be opened before.
         let known = self.add(Pipeline::open(&directory, &kinds)?);
@@ -188,57 +228,61 @@ impl Pipelines {
     }
 
     /// Gives a pipeline another definition. Its stages get `limit` to finish their present event.
-    pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, ChangeError> {
-        let name = definition.name.clone();
-        let known = self.get(&name).ok_or(ChangeError::Missing)?;
-        let old = known.pipeline.definition().clone();
-        if old.is_replicated() != definition.is_replicated() {
-            let text = "a pipeline with copies can't become one without, or the other way round";
-            let help = "create a pipeline with another name, and publish the events there again";
-            return Err(ChangeError::Wrong(vec![Problem::new(text).at("/consistency").help(help)]));
-        }
+    pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         if definition.is_replicated() {
-            let cluster = self.cluster().ok_or_else(|| ChangeError::Wrong(vec![needs_cluster()]))?;
-            return cluster.change(&definition).map_err(ChangeError::Wrong);
+            return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, limit);
         }
-        let _one_at_a_time = lock(&self.changes);
+        let _one_at_a_time = self.lock_changes();
+        let known = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
+        let old = known.pipeline.definition().clone();
+        if old.is_replicated() {
+            let text = "a pipeline with copies can't become one without";
+            let help = "keep its `consistency`, or publish the events to a pipeline with another name";
+            return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
+        }
         if old == definition {
             return Ok(known);
         }
-        let kinds = self.kinds();
-        Pipeline::check(&definition, &kinds).map_err(ChangeError::Wrong)?;
+        Pipeline::check(&definition, &self.kinds())?;
+        self.close_local(known, limit)?;
+        self.reopen_local(&definition).map_err(|problems| {
+            // Clients get the reason if this fails, too.
+            let _ = self.reopen_local(&old);
+            problems.into()
+        })
+    }
+
+    /// Closes a local pipeline whose definition changes. The caller has [locked](Self::lock_changes).
+    pub(crate) fn close_local(&self, known: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
         let busy = known.pipeline.stop(limit);
         if !busy.is_empty() {
             known.pipeline.start();
-            return Err(ChangeError::Busy(busy));
+            let text = format!("these stages are still handling an event: {}", busy.join(", "));
+            let help = "try again, or delete the pipeline if a stage is stuck";
+            return Err(Refusal::Later(Problem::new(text).help(help)));
         }
         // Requests get this reason, and come again.
-        let reason = Problem::new("its definition is being changed").help("try again");
-        lock(&self.failed).insert(name.clone(), vec![reason]);
-        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&name);
+        let name = &known.pipeline.definition().name;
+        self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
+        self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         lock(&known.publishers).clear();
         known.pipeline.stop_inputs();
         known.pipeline.stream().clone().close();
-        drop(known);
-        let directory = self.directory.join(&name);
-        let open = |definition: &Definition| {
-            let deadline = Instant::now() + REOPEN;
-            loop {
-                match Pipeline::create(&directory, definition.clone(), &kinds) {
-                    // The journal is closed on a thread of its own.
-                    Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
-                    result => return result,
+        Ok(())
+    }
+
+    /// Opens a local pipeline that was just closed, with this definition.
+    pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
+        let (directory, deadline) = (self.directory.join(&definition.name), Instant::now() + REOPEN);
+        loop {
+            match Pipeline::create(&directory, definition.clone(), &self.kinds()) {
+                Ok(pipeline) => return Ok(self.add(pipeline)),
+                // The journal is closed on a thread of its own.
+                Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
+                Err(problems) => {
+                    self.fail(&definition.name, problems.clone());
+                    return Err(problems);
                 }
-            }
-        };
-        match open(&definition) {
-            Ok(pipeline) => Ok(self.add(pipeline)),
-            Err(problems) => {
-                match open(&old) {
-                    Ok(pipeline) => drop(self.add(pipeline)),
-                    Err(problems) => drop(lock(&self.failed).insert(name, problems)),
-                }
-                Err(ChangeError::Wrong(problems))
             }
         }
     }
@@ -252,27 +296,22 @@ impl Pipelines {
     }
 
     /// Deletes a pipeline with its events. Returns false if there is none.
-    pub(crate) fn delete(&self, name: &str) -> Result<bool, Problem> {
-        if let Some(cluster) = self.cluster()
-            && cluster.status(name).is_some()
-        {
+    pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+        let one_at_a_time = self.lock_changes();
+        if let Some(cluster) = self.cluster().filter(|cluster| cluster.has(name)) {
+            drop(one_at_a_time);
             return cluster.delete(name);
         }
-        let _one_at_a_time = lock(&self.changes);
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
-        let Some(hosted) = removed else {
-            // Only names from the directory are here, so this leads nowhere else.
-            if self.failure(name).is_none() {
-                return Ok(false);
+        match removed {
+            Some(hosted) => {
+                lock(&hosted.publishers).clear();
+                hosted.pipeline.delete().map_err(Refusal::Failed)?;
             }
-            let directory = self.directory.join(name);
-            let failed = |error| Problem::new(format!("cannot remove {}: {error}", directory.display()));
-            fs::remove_dir_all(&directory).map_err(failed)?;
-            lock(&self.failed).remove(name);
-            return Ok(true);
-        };
-        lock(&hosted.publishers).clear();
-        hosted.pipeline.delete()?;
+            // Only names from the directory are here, so this leads nowhere else.
+            None if self.failure(name).is_some() => self.remove(name)?,
+            None => return Ok(false),
+        }
         Ok(true)
     }
 
@@ -286,15 +325,9 @@ impl Pipelines {
         self.cluster.get().and_then(Weak::upgrade)
     }
 
-    /// Returns the definitions of all replicated pipelines of which there is a copy, with its id.
-    pub(crate) fn copies(&self) -> Vec<(Definition, u64)> {
-        let names = self.failures().into_keys();
-        let copy = |name: String| {
-            let definition = read_definition(&self.directory.join(&name)).ok()?;
-            let id = disruptor_cluster::replication::copy_id(&self.stream_directory(&name))?;
-            definition.is_replicated().then_some((definition, id))
-        };
-        names.filter_map(copy).collect()
+    /// Returns the directory in which each pipeline has its own.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     pub(crate) fn stream_directory(&self, name: &str) -> PathBuf {
@@ -311,12 +344,11 @@ impl Pipelines {
     }
 
     /// Shows a replicated stream as a pipeline. Its stages don't run.
-    pub(crate) fn host(&self, definition: &Definition, stream: Stream) {
+    pub(crate) fn host(&self, definition: &Definition, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
-        match Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream) {
-            Ok(pipeline) => drop(self.add(pipeline)),
-            Err(problems) => self.fail(&definition.name, problems),
-        }
+        let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
+        self.add(opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?);
+        Ok(())
     }
 
     /// Drops every handle of a replicated stream. Clients are asked to come again.
@@ -336,14 +368,15 @@ impl Pipelines {
         lock(&self.failed).insert(name.to_owned(), problems);
     }
 
-    /// Removes the copy of a replicated pipeline that was deleted.
-    pub(crate) fn remove_copy(&self, name: &str) -> Result<(), Problem> {
-        let directory = self.directory.join(name);
-        if directory.exists() {
-            fs::remove_dir_all(&directory)
-                .map_err(|error| Problem::new(format!("cannot remove {}: {error}", directory.display())))?;
-        }
+    /// Forgets a pipeline that isn't open, and whose directory is gone.
+    pub(crate) fn forget(&self, name: &str) {
         lock(&self.failed).remove(name);
+    }
+
+    /// Removes the directory of a pipeline that isn't open, and that somebody has deleted.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Refusal> {
+        remove_directory(&self.directory.join(name)).map_err(Refusal::Failed)?;
+        self.forget(name);
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
+use disruptor_engine::config::ConfigError;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -17,7 +18,7 @@ use crate::app::App;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::pipeline::{Definition, StageKinds};
-use crate::pipelines::{Created, Pipelines};
+use crate::pipelines::{Created, Pipelines, Refusal};
 use crate::traces::Traces;
 use crate::watch::{Past, Watch};
 use crate::{Builder, Error, http};
@@ -85,7 +86,8 @@ impl Server {
         let cluster = match &config.server.cluster {
             Some(settings) => {
                 let scheme = if config.server.tls.is_some() { "https" } else { "http" };
-                Some(Cluster::start(settings, local, scheme, Arc::clone(&pipelines))?)
+                let url = settings.url.clone().unwrap_or_else(|| format!("{scheme}://{local}"));
+                Some(Cluster::start(settings, &config.cluster_options, &url, Arc::clone(&pipelines))?)
             }
             None => None,
         };
@@ -205,6 +207,7 @@ pub(crate) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     if let Some(cluster) = &builder.cluster {
         config.server.cluster = Some(cluster.clone().or(config.server.cluster.unwrap_or_default()));
     }
+    config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     config.server.tokens.extend(builder.tokens.iter().cloned());
     config.pipelines.extend(builder.pipelines.iter().cloned());
     Ok((config, kinds))
@@ -227,15 +230,15 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
         }
         match app.pipelines.create(definition) {
             Ok(Created::New(_) | Created::Known(_)) => {}
-            Ok(Created::Other(_)) if is_bare => {}
-            Ok(Created::Other(_)) => {
+            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if is_bare => {}
+            Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
                 app.log(format_args!(
                     "pipeline `{name}` keeps its old definition: `disruptor pipeline apply` changes it"
                 ));
             }
             // It exists and can't be opened, perhaps because the disk is full. The others still work.
             Err(_) if app.pipelines.failure(&name).is_some() => {}
-            Err(problems) => return Err(Error::Config(disruptor_engine::config::ConfigError { problems })),
+            Err(refusal) => return Err(Error::Config(ConfigError { problems: refusal.problems() })),
         }
     }
     let cluster = app.pipelines.cluster();

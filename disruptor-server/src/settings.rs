@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Token;
-use crate::cluster::ClusterSettings;
+use crate::cluster::{ClusterOptions, ClusterSettings, ClusterTable};
 
 /// The settings of the server. A reload takes all of them but the address and the number of threads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -27,7 +27,29 @@ pub struct Settings {
     /// What clients may ask of the server.
     pub limits: Limits,
     /// The cluster to which the server belongs. Without it, pipelines have no copies.
+    #[schemars(with = "Option<ClusterTable>")]
     pub cluster: Option<ClusterSettings>,
+}
+
+/// The [`Settings`] as a file has them, where the table `cluster` also has the [`ClusterOptions`].
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct ServerTable {
+    bind: Option<String>,
+    threads: Option<usize>,
+    tokens: Vec<Token>,
+    tls: Option<Tls>,
+    origins: Vec<String>,
+    limits: Limits,
+    cluster: Option<ClusterTable>,
+}
+
+impl ServerTable {
+    pub(crate) fn split(self) -> (Settings, ClusterOptions) {
+        let Self { bind, threads, tokens, tls, origins, limits, cluster } = self;
+        let (cluster, options) = cluster.map(ClusterTable::split).unzip();
+        (Settings { bind, threads, tokens, tls, origins, limits, cluster }, options.unwrap_or_default())
+    }
 }
 
 /// The files for HTTPS, in PEM format.

@@ -76,8 +76,9 @@ pub(crate) fn serve(directory: &Path, address: &str, more: &[&str]) -> (Child, S
     let mut process = command.stderr(Stdio::piped()).spawn().expect("the program");
     let mut line = String::new();
     let mut reader = BufReader::new(process.stderr.take().expect("its errors"));
-    reader.read_line(&mut line).expect("a line");
-    let address = line.strip_prefix("listening on ").and_then(|rest| rest.split(',').next());
+    // A server in a cluster may log something first.
+    while !line.contains("listening on ") && reader.read_line(&mut line).expect("a line") > 0 {}
+    let address = line.split_once("listening on ").and_then(|(_, rest)| rest.split(',').next());
     let address = address.unwrap_or_else(|| panic!("no address in: {line}")).to_owned();
     std::thread::spawn(move || reader.read_to_end(&mut vec![]));
     (process, address)

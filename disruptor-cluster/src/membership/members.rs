@@ -44,12 +44,15 @@ pub struct Pipeline {
     pub epoch: u64,
     /// How many events the node is behind the leader.
     pub lag: u64,
+    /// Whether the node agrees that the lead moves to spread the load: a leader would give it up, and a
+    /// standby would take it.
+    pub is_movable: bool,
 }
 
 impl Pipeline {
     /// Returns a pipeline in epoch 0 and without lag.
     pub fn new(name: impl Into<String>, role: Role) -> Self {
-        Self { name: name.into(), role, epoch: 0, lag: 0 }
+        Self { name: name.into(), role, epoch: 0, lag: 0, is_movable: false }
     }
 
     /// Sets the leader's epoch.
@@ -62,6 +65,12 @@ impl Pipeline {
     #[must_use]
     pub fn lag(self, events: u64) -> Self {
         Self { lag: events, ..self }
+    }
+
+    /// Sets whether the node agrees that the lead [moves](Self::is_movable).
+    #[must_use]
+    pub fn movable(self, is_movable: bool) -> Self {
+        Self { is_movable, ..self }
     }
 }
 

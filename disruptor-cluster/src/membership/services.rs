@@ -19,6 +19,9 @@ const LIMIT: usize = 10_000;
 const ABOUT: u8 = 1;
 const PIPELINE: u8 = 2;
 
+/// A bit in the optional byte of flags that follows a pipeline's name.
+const MOVABLE: u8 = 1;
+
 /// What a node tells about itself with its pipelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct About {
@@ -132,6 +135,8 @@ impl Services {
             record.extend(pipeline.epoch.to_be_bytes());
             record.extend(pipeline.lag.to_be_bytes());
             put_record(&mut record, name.as_bytes());
+            // At the end, where releases that don't know it stop reading.
+            record.extend(pipeline.is_movable.then_some(MOVABLE));
             if 32 + records.len() + 1 + record.len() > room {
                 whole = false;
                 break;
@@ -199,7 +204,8 @@ impl Copied {
                     let role = if record.try_get_u8()? == 1 { Role::Leader } else { Role::Standby };
                     let (epoch, lag) = (record.try_get_u64()?, record.try_get_u64()?);
                     let name = take_text(&mut record)?.to_owned();
-                    list.insert(name.clone(), Pipeline { name, role, epoch, lag });
+                    let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
+                    list.insert(name.clone(), Pipeline { name, role, epoch, lag, is_movable });
                 }
                 // Records of later releases.
                 _ => {}
@@ -246,8 +252,8 @@ mod tests {
         let mut services = services(1_000);
         let mut copied = Copied::default();
         assert!(copy(&services, &mut copied) > 10);
-        assert!(services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5)).unwrap());
-        assert!(!services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5)).unwrap());
+        assert!(services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
+        assert!(!services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
         assert_eq!(copy(&services, &mut copied), 1);
     }
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use disruptor_cluster::replication::Host;
 use disruptor_engine::Stream;
 
+use super::describe;
+use crate::app::log;
 use crate::pipeline::Definition;
 use crate::pipelines::Pipelines;
 
@@ -12,11 +14,15 @@ use crate::pipelines::Pipelines;
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
+    /// Why the stream isn't shown.
+    pub(super) problem: Option<String>,
+    /// Ends with the thread that replicates, after which nothing writes to the directory any more.
+    pub(super) _alive: Arc<()>,
 }
 
 impl Host for Program {
     fn follow(&mut self, stream: Stream) {
-        self.pipelines.host(&self.definition, stream);
+        self.problem = self.pipelines.host(&self.definition, stream).err().map(|it| describe(&it));
     }
 
     fn lead(&mut self) {
@@ -26,6 +32,17 @@ impl Host for Program {
     }
 
     fn release(&mut self) {
-        self.pipelines.release(&self.definition.name);
+        // Clients should go on seeing why the pipeline isn't there.
+        if self.problem.is_none() {
+            self.pipelines.release(&self.definition.name);
+        }
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.problem.clone()
+    }
+
+    fn log(&mut self, line: &str) {
+        log(format_args!("pipeline `{}`: {line}", self.definition.name));
     }
 }

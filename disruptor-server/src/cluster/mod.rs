@@ -1,120 +1,202 @@
-//! A server that belongs to a cluster: it knows the other servers, and has copies of replicated pipelines.
+//! A server that belongs to a cluster: it knows the other servers, and has replicas of pipelines.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `settings` | the table `server.cluster` |
+//! | `requests` | creating, changing and deleting pipelines |
+//! | `reconcile`, `step` | keeps the list in NATS and this server alike |
+//! | `disk` | what the server keeps of that list |
+//! | `host` | a replicated stream as a pipeline |
+//! | `balance` | spreads the leaders |
 
+mod balance;
+mod disk;
 mod host;
+mod reconcile;
+mod requests;
 mod settings;
+mod step;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use disruptor_cluster::membership::{self, Membership};
-use disruptor_cluster::replication::{self, Replication, Role, Status};
-use disruptor_cluster::{Declaration, Error};
-use disruptor_engine::config::Document;
+use disruptor_cluster::Error;
+use disruptor_cluster::membership::Membership;
+use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
-use crate::app::lock;
-use crate::pipeline::{Consistency, Definition, Pipeline, Problem};
-use crate::pipelines::{Created, Pipelines};
-use host::Program;
-pub use settings::ClusterSettings;
+use crate::app::{lock, log};
+use crate::pipeline::{Definition, Problem};
+use crate::pipelines::{Pipelines, Refusal};
+use balance::{Balancer, Steadiness};
+use disk::{Record, Tombstones};
+pub(crate) use disk::{is_replica, moved_aside_from};
+pub(crate) use settings::ClusterTable;
+pub use settings::{ClusterOptions, ClusterSettings};
 
-/// How often the other servers learn what this one does.
+/// How often the other servers learn what this one does, and the list is compared with this server.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often all declared pipelines are compared with those that are here. Changes are announced, too.
-const COMPARE: Duration = Duration::from_secs(5);
+/// How often the streams in NATS are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time in which a new pipeline has a leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a server that starts waits for its seeds before it declares pipelines: they may have them.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time in which a pipeline hands over when its definition changes.
-const HANDOVER: Duration = Duration::from_secs(5);
+/// How often a request looks whether what it waits for has happened.
+const POLL: Duration = Duration::from_millis(2);
 
 /// This server's part in a cluster.
 pub(crate) struct Cluster {
     nats: Arc<disruptor_cluster::Cluster>,
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
-    replicated: Mutex<BTreeMap<String, Replicated>>,
-    /// Pipelines of the configuration, until they are declared.
-    wanted: Mutex<Vec<Definition>>,
-    /// Why the declared pipelines can't be read now.
-    problem: Mutex<Option<String>>,
-    is_stopping: AtomicBool,
+    options: ClusterOptions,
+    /// Every request that publishes takes this lock, so nobody waits while holding it.
+    replicas: Mutex<BTreeMap<String, Replica>>,
+    tombstones: Mutex<Tombstones>,
+    /// No other lock is taken while this one is held.
+    state: Mutex<State>,
 }
 
-struct Replicated {
-    declaration: Declaration,
-    replication: Replication,
+#[derive(Default)]
+struct State {
+    /// Pipelines of the configuration, until they are declared.
+    wanted: Vec<Definition>,
+    /// The names and ids of logs that are to be removed.
+    unused_logs: BTreeSet<(String, u64)>,
+    /// Replicated pipelines whose names local ones have here.
+    hidden: Vec<String>,
+    /// What is wrong with the streams in NATS.
+    warnings: Vec<String>,
+    /// Why this server and the list can't be made alike now.
+    problem: Option<String>,
+    is_stopping: bool,
+}
+
+/// A replicated pipeline on this server.
+struct Replica {
+    record: Record,
+    /// The record as the disk has it.
+    saved: Option<Record>,
+    /// `None` while it restarts, or if it can't start.
+    replication: Option<Replication>,
+    /// Lives as long as the last thread that has replicated it.
+    thread: Weak<()>,
+    steadiness: Steadiness,
+}
+
+impl Replica {
+    fn new(record: Record) -> Self {
+        Self {
+            record,
+            saved: None,
+            replication: None,
+            thread: Weak::new(),
+            steadiness: Steadiness::default(),
+        }
+    }
 }
 
 impl Cluster {
-    /// Joins the cluster, and follows the pipelines of which this server has a copy.
+    /// Joins the cluster, and follows the pipelines of which this server has a replica. Clients reach it at
+    /// `url`.
     pub(crate) fn start(
         settings: &ClusterSettings,
-        address: SocketAddr,
-        scheme: &str,
+        options: &ClusterOptions,
+        url: &str,
         pipelines: Arc<Pipelines>,
     ) -> Result<Arc<Self>, crate::Error> {
         let failed = |error: &dyn std::fmt::Display| crate::Error::Cluster(error.to_string());
-        let node = settings.node();
-        let url = settings.url.clone().unwrap_or_else(|| format!("{scheme}://{address}"));
-        let bind = settings.bind.unwrap_or_else(|| ([127, 0, 0, 1], 7946).into());
-        let mut gossip = membership::Settings::new(&node, bind).http(&url).version(env!("CARGO_PKG_VERSION"));
-        for seed in &settings.seeds {
-            gossip = gossip.seed(seed);
-        }
-        for secret in &settings.secrets {
-            gossip = gossip.secret(membership::Secret::new(secret.reveal()).map_err(|error| failed(&error))?);
-        }
-        if let Some(address) = settings.advertise {
-            gossip = gossip.advertise(address);
-        }
-        if let Some(time) = settings.probe_interval {
-            gossip = gossip.probe_interval(time.0);
-        }
-        if let Some(time) = settings.gossip_interval {
-            gossip = gossip.gossip_interval(time.0);
-        }
-        if let Some(time) = settings.suspicion {
-            gossip = gossip.suspicion(time.0);
-        }
-        let mut nats = disruptor_cluster::Settings { node, url, ..Default::default() };
-        if let Some(name) = &settings.name {
-            nats.cluster.clone_from(name);
-        }
-        if !settings.nats.is_empty() {
-            nats.servers.clone_from(&settings.nats);
-        }
-        if let Some(lease) = settings.lease {
-            nats.lease = lease.0;
-        }
-        if let Some(keep) = settings.keep {
-            nats.keep = keep.0;
-        }
-        nats.replicas = settings.replicas;
+        let unreadable = |error| crate::Error::Data { path: pipelines.directory().to_owned(), error };
+        let records = Record::read_all(pipelines.directory()).map_err(unreadable)?;
+        let tombstones = Tombstones::read(pipelines.directory()).map_err(unreadable)?;
+        let nats = disruptor_cluster::Cluster::connect_with(settings.for_replication(url), &options.access());
         let cluster = Arc::new(Self {
-            nats: disruptor_cluster::Cluster::connect(nats).map_err(|error| failed(&error))?,
-            membership: Membership::start(gossip).map_err(|error| failed(&error))?,
+            nats: nats.map_err(|error| failed(&error))?,
+            membership: settings
+                .for_gossip(url)
+                .and_then(Membership::start)
+                .map_err(|error| failed(&error))?,
             pipelines,
-            replicated: Mutex::default(),
-            wanted: Mutex::default(),
-            problem: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
+            options: options.clone(),
+            replicas: Mutex::default(),
+            tombstones: Mutex::new(tombstones),
+            state: Mutex::default(),
         });
         cluster.pipelines.join(Arc::downgrade(&cluster));
-        for (definition, id) in cluster.pipelines.copies() {
-            if let Ok(text) = definition.to_stored() {
-                cluster.follow(&definition.name, &Declaration { id, definition: text });
+        for name in cluster.pipelines.failures().into_keys() {
+            if is_replica(&cluster.pipelines.directory().join(&name)) {
+                cluster.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);
             }
         }
-        let weak = Arc::downgrade(&cluster);
-        let thread = thread::Builder::new().name("cluster-pipelines".to_owned());
-        thread.spawn(move || keep_up(&weak)).map_err(crate::Error::Start)?;
+        for (name, record) in records {
+            if lock(&cluster.tombstones).has(&name, record.listing.id) {
+                // The first round removes it.
+                lock(&cluster.replicas).insert(name, Replica::new(record));
+            } else {
+                cluster.follow(&name, record).map_err(|refusal| failed(&describe(&refusal.problems())))?;
+            }
+        }
+        let (mut balancer, mut checked) = (Balancer::new(), None);
+        cluster.repeat("cluster-gossip", move |cluster| {
+            balancer.turn(cluster);
+            thread::sleep(INTERVAL);
+        })?;
+        let alone_until =
+            Instant::now() + if settings.seeds.is_empty() { Duration::ZERO } else { JOIN_TIMEOUT };
+        cluster.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until, &mut checked))?;
         Ok(cluster)
+    }
+
+    /// Repeats a function on a thread of its own until this server stops.
+    fn repeat(
+        self: &Arc<Self>,
+        name: &str,
+        mut turn: impl FnMut(&Self) + Send + 'static,
+    ) -> Result<(), crate::Error> {
+        let cluster = Arc::downgrade(self);
+        let run = move || {
+            while let Some(cluster) = cluster.upgrade().filter(|it| it.ensure_running().is_ok()) {
+                turn(&cluster);
+            }
+        };
+        thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(crate::Error::Start)
+    }
+
+    /// Compares this server with NATS once, and waits for the next time.
+    fn keep_up(&self, alone_until: Instant, checked: &mut Option<Instant>) {
+        let mut result = self.reconcile();
+        if result.is_ok() && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
+            let id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
+            let ids: Vec<_> = lock(&self.replicas).iter().map(id).collect();
+            let warnings = self.nats.check_streams(&ids);
+            (lock(&self.state).warnings, *checked) = (warnings, Some(Instant::now()));
+        }
+        // A member's version comes with the first part of its pipelines.
+        let has_joined = self.membership.members().iter().filter(|it| !it.version.is_empty()).count() > 1;
+        if (has_joined || Instant::now() >= alone_until) && (result.is_ok() || self.nats.list(None).is_ok()) {
+            result = result.and(self.declare_wanted());
+        }
+        let problem = result.err().map(|refusal| describe(&refusal.problems()));
+        if self.ensure_running().is_ok() && self.problem() != problem {
+            log(format_args!(
+                "cluster: {}",
+                problem.as_deref().unwrap_or("the list of pipelines works again")
+            ));
+            lock(&self.state).problem = problem;
+        }
+        self.nats.wait_for_declarations(INTERVAL);
+    }
+
+    fn ensure_running(&self) -> Result<(), Refusal> {
+        if lock(&self.state).is_stopping {
+            let problem = Problem::new("this server has left the cluster").help("ask another one");
+            return Err(Refusal::Later(problem));
+        }
+        Ok(())
     }
 
     /// Returns this server's name in the cluster.
@@ -122,221 +204,168 @@ impl Cluster {
         &self.nats.settings().node
     }
 
-    /// Returns why the cluster's pipelines can't be read now.
+    /// Whether a standby redirects requests to the leader instead of forwarding them.
+    pub(crate) fn redirects(&self) -> bool {
+        self.options.redirect == Some(true)
+    }
+
+    /// Returns the file with the authorities that sign the certificates of the other servers.
+    pub(crate) fn ca_file(&self) -> Option<&Path> {
+        self.options.ca_file.as_deref()
+    }
+
+    /// Returns why the cluster's pipelines can't be read or followed now.
     pub(crate) fn problem(&self) -> Option<String> {
-        lock(&self.problem).clone()
+        lock(&self.state).problem.clone()
+    }
+
+    /// Returns what works, but with fewer replicas than it should have.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let state = lock(&self.state);
+        let hidden = state.hidden.iter().map(|name| {
+            format!(
+                "this server has no replica of the cluster's pipeline `{name}`, because a local pipeline \
+                 has that name here; delete one of them"
+            )
+        });
+        state.warnings.iter().cloned().chain(hidden).collect()
+    }
+
+    /// Returns the directories that were moved aside and are still there, each with its pipeline.
+    pub(crate) fn moved_aside(&self) -> Vec<(String, PathBuf)> {
+        let mut all = Vec::new();
+        for entry in fs::read_dir(self.pipelines.directory()).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if let Some(pipeline) = moved_aside_from(&name) {
+                all.push((pipeline.to_owned(), entry.path()));
+            } else {
+                let streams = replication::moved_aside(&self.pipelines.stream_directory(&name));
+                all.extend(streams.into_iter().map(|path| (name.clone(), path)));
+            }
+        }
+        all.sort();
+        all
+    }
+
+    /// Whether this server has a replica of the pipeline, even one that doesn't run now.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        lock(&self.replicas).contains_key(name)
     }
 
     /// Returns the state of each replicated pipeline, as this server sees it.
     pub(crate) fn statuses(&self) -> BTreeMap<String, Status> {
-        let replicated = lock(&self.replicated);
-        replicated.iter().map(|(name, it)| (name.clone(), it.replication.status())).collect()
+        let status =
+            |(name, it): (&String, &Replica)| Some((name.clone(), it.replication.as_ref()?.status()));
+        lock(&self.replicas).iter().filter_map(status).collect()
     }
 
     pub(crate) fn status(&self, name: &str) -> Option<Status> {
-        lock(&self.replicated).get(name).map(|it| it.replication.status())
+        self.with_replication(name, Replication::status)
+    }
+
+    pub(crate) fn details(&self, name: &str) -> Option<Details> {
+        self.with_replication(name, Replication::details)
+    }
+
+    /// Calls a function, which must not wait, with the replication of a pipeline.
+    fn with_replication<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
+        lock(&self.replicas).get(name)?.replication.as_ref().map(call)
     }
 
     /// Declares this pipeline as soon as NATS answers.
     pub(crate) fn want(&self, definition: Definition) {
-        lock(&self.wanted).push(definition);
+        lock(&self.state).wanted.push(definition);
     }
 
-    /// Creates a pipeline on all servers.
-    pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Vec<Problem>> {
-        Pipeline::check(definition, &self.pipelines.kinds())?;
-        let name = &definition.name;
-        let text = definition.to_stored().map_err(|error| problem(&error))?;
-        let is_new = lock(&self.replicated).get(name).is_none();
-        let declaration = self.nats.declare(name, &text).map_err(|error| problem(&error))?;
-        self.follow(name, &declaration);
-        let hosted = self.wait_for(name)?;
-        Ok(match declaration.definition == text {
-            true if is_new => Created::New(hosted),
-            true => Created::Known(hosted),
-            false => Created::Other(hosted),
-        })
-    }
-
-    /// Gives a pipeline another definition on all servers.
-    pub(crate) fn change(
-        &self,
-        definition: &Definition,
-    ) -> Result<Arc<crate::pipelines::Hosted>, Vec<Problem>> {
-        Pipeline::check(definition, &self.pipelines.kinds())?;
-        let text = definition.to_stored().map_err(|error| problem(&error))?;
-        let declaration =
-            self.nats.declare_again(&definition.name, &text).map_err(|error| problem(&error))?;
-        self.follow(&definition.name, &declaration);
-        self.wait_for(&definition.name)
-    }
-
-    /// Deletes a pipeline on all servers. Returns false if it isn't replicated.
-    pub(crate) fn delete(&self, name: &str) -> Result<bool, Problem> {
-        let is_known = self.nats.withdraw(name).map_err(|error| Problem::new(error.to_string()))?;
-        Ok(self.forget(name)? || is_known)
-    }
-
-    /// Makes this server the leader of a pipeline. Returns `None` if that isn't replicated.
+    /// Makes this server the leader of a pipeline, and keeps the balancing from undoing that. Returns `None`
+    /// if the pipeline isn't replicated.
     pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
-        let start = Instant::now();
-        let mut asked: Option<Instant> = None;
-        // Every request that publishes takes the lock, so it isn't held while this waits.
-        loop {
-            // The node forgets the wish when it opens its copy again.
+        self.ensure_running().ok()?;
+        {
+            let mut replicas = lock(&self.replicas);
+            let replica = replicas.get_mut(name)?;
+            replica.steadiness.promotions += 1;
+            replica.record.is_promoted = true;
+        }
+        self.register();
+        let (start, mut asked) = (Instant::now(), None::<Instant>);
+        let result = loop {
+            // The node forgets the wish when it opens its replica again.
             if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
                 asked = Some(Instant::now());
-                lock(&self.replicated).get(name)?.replication.ask_to_lead(INTERVAL);
+                self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
             }
-            let result = self.status(name)?.promoted(limit);
+            let result = self.status(name).unwrap_or_default().promoted(limit);
+            let is_final = !lock(&self.replicas).get(name)?.steadiness.was_offered();
+            if result.is_ok() && is_final || start.elapsed() >= limit {
+                break result;
+            }
+            thread::sleep(POLL);
+        };
+        let mut replicas = lock(&self.replicas);
+        let steadiness = &mut replicas.get_mut(name)?.steadiness;
+        steadiness.promotions = steadiness.promotions.saturating_sub(1);
+        Some(result)
+    }
+
+    /// Makes this server's history that of the pipeline, and this server its leader. Returns `None` if the
+    /// pipeline isn't replicated.
+    pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
+        let start = Instant::now();
+        self.with_replication(name, Replication::ask_to_resolve)?;
+        loop {
+            let (is_resolving, mut status) =
+                self.with_replication(name, |it| (it.is_resolving(), it.status()))?;
+            if is_resolving {
+                status.role = Role::Standby;
+            }
+            let result = status.promoted(limit);
             if result.is_ok() || start.elapsed() >= limit {
                 return Some(result);
             }
-            thread::sleep(Duration::from_millis(2));
+            thread::sleep(POLL);
         }
     }
 
     /// Hands over all pipelines that this server leads, and stops following the others. Returns the names of
     /// those that weren't done in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
-        // Relaxed: the thread looks again soon.
-        self.is_stopping.store(true, Ordering::Relaxed);
-        let all = std::mem::take(&mut *lock(&self.replicated));
-        let stop = |(name, it): (String, Replicated)| {
-            thread::spawn(move || (!it.replication.stop(limit)).then_some(name))
+        self.end(limit, Replication::stop)
+    }
+
+    /// Does what [`stop`](Self::stop) does, and the other servers no longer count on this one's replicas.
+    pub(crate) fn leave(&self, limit: Duration) -> Vec<String> {
+        self.end(limit, Replication::leave)
+    }
+
+    fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
+        lock(&self.state).is_stopping = true;
+        self.save_records();
+        let start = |(name, replica): (&String, &mut Replica)| {
+            let (name, replication) = (name.clone(), replica.replication.take()?);
+            Some(thread::spawn(move || (!end(replication, limit)).then_some(name)))
         };
-        let stopping: Vec<_> = all.into_iter().map(stop).collect();
-        let busy = stopping.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect();
+        let ending: Vec<_> = lock(&self.replicas).iter_mut().filter_map(start).collect();
+        let busy = ending.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect();
         self.membership.leave();
         busy
     }
+}
 
-    /// Waits until a pipeline is here, and some server leads it.
-    fn wait_for(&self, name: &str) -> Result<Arc<crate::pipelines::Hosted>, Vec<Problem>> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let status = self.status(name).unwrap_or_default();
-            if let Some(hosted) = self.pipelines.get(name)
-                && status.leader.is_some()
-            {
-                return Ok(hosted);
-            }
-            if Instant::now() >= deadline {
-                let reason = status.problem.unwrap_or_else(|| "no server leads it yet".to_owned());
-                return Err(problem(&format_args!("the pipeline is declared, but {reason}")));
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
-    }
-
-    /// Follows a declared pipeline, unless this server already does.
-    fn follow(&self, name: &str, declaration: &Declaration) {
-        // Relaxed: a pipeline that begins now is ended with the process.
-        if self.is_stopping.load(Ordering::Relaxed) {
-            return;
-        }
-        let mut replicated = lock(&self.replicated);
-        if replicated.get(name).is_some_and(|known| known.declaration == *declaration) {
-            return;
-        }
-        if let Some(known) = replicated.remove(name) {
-            // The others take over meanwhile.
-            let _ = known.replication.stop(HANDOVER);
-        }
-        match self.start_replication(declaration) {
-            Ok(replication) => {
-                let declaration = declaration.clone();
-                replicated.insert(name.to_owned(), Replicated { declaration, replication });
-            }
-            Err(problems) => self.pipelines.fail(name, problems),
-        }
-    }
-
-    fn start_replication(&self, declaration: &Declaration) -> Result<Replication, Vec<Problem>> {
-        let document = Document::parse("", declaration.definition.as_bytes());
-        let definition: Definition =
-            document.and_then(|document| document.get()).map_err(|error| error.problems)?;
-        let options = self.pipelines.prepare(&definition)?;
-        let directory = self.pipelines.stream_directory(&definition.name);
-        let consistency = match definition.consistency {
-            Some(Consistency::Async) => replication::Consistency::Async,
-            _ => replication::Consistency::Quorum,
-        };
-        let name = definition.name.clone();
-        let program = Program { pipelines: Arc::clone(&self.pipelines), definition };
-        Replication::start(&self.nats, (&name, declaration.id), &directory, options, consistency, program)
-            .map_err(|error| problem(&error))
-    }
-
-    /// Removes this server's copy of a pipeline. Returns false if there is none.
-    fn forget(&self, name: &str) -> Result<bool, Problem> {
-        let Some(known) = lock(&self.replicated).remove(name) else { return Ok(false) };
-        // It is deleted, so nobody has to take over.
-        let _ = known.replication.stop(Duration::ZERO);
-        self.pipelines.remove_copy(name)?;
-        self.membership.unregister(name);
-        Ok(true)
-    }
-
-    /// Makes the pipelines of this server those that are declared.
-    fn compare(&self) -> Result<(), Error> {
-        let wanted = std::mem::take(&mut *lock(&self.wanted));
-        for (index, definition) in wanted.iter().enumerate() {
-            let text = definition.to_stored().unwrap_or_default();
-            if let Err(error) = self.nats.declare(&definition.name, &text) {
-                lock(&self.wanted).extend_from_slice(&wanted[index..]);
-                return Err(error);
-            }
-        }
-        let declared = self.nats.declarations()?;
-        for (name, declaration) in &declared {
-            self.follow(name, declaration);
-        }
-        let known: Vec<String> = lock(&self.replicated).keys().cloned().collect();
-        for name in known.iter().filter(|name| !declared.contains_key(*name)) {
-            if self.nats.is_withdrawn(name)? {
-                // If it can't be removed, the next look tries again.
-                let _ = self.forget(name);
-            }
-        }
-        Ok(())
-    }
-
-    /// Tells the other servers what this one does.
-    fn register(&self) {
-        for (name, status) in self.statuses() {
-            let role = match status.role {
-                Role::Leader => membership::Role::Leader,
-                Role::Standby => membership::Role::Standby,
-            };
-            // A name that is too long for gossip can't have been declared.
-            let _ = self
-                .membership
-                .register(membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag));
-        }
+/// Says why a replica that was found at the start isn't open.
+fn unopened(has_id: bool) -> Problem {
+    if has_id {
+        Problem::new("its replica isn't open yet").help("try again")
+    } else {
+        Problem::new("its directory doesn't say which pipeline of the cluster it is")
+            .help("create the pipeline again with the definition in its `pipeline.json`")
     }
 }
 
-/// Keeps this server up to date until it stops.
-fn keep_up(cluster: &Weak<Cluster>) {
-    let mut compared: Option<Instant> = None;
-    while let Some(cluster) = cluster.upgrade() {
-        // Relaxed: as in `stop`.
-        if cluster.is_stopping.load(Ordering::Relaxed) {
-            return;
-        }
-        if compared.is_none_or(|last| last.elapsed() >= COMPARE) {
-            let problem = cluster.compare().err().map(|error| error.to_string());
-            compared = problem.is_none().then(Instant::now);
-            *lock(&cluster.problem) = problem;
-        }
-        cluster.register();
-        if cluster.nats.wait_for_declarations(INTERVAL) {
-            compared = None;
-        }
-    }
-}
-
-fn problem(error: &dyn std::fmt::Display) -> Vec<Problem> {
-    vec![Problem::new(error.to_string())]
+fn describe(problems: &[Problem]) -> String {
+    let text = |problem: &Problem| match &problem.help {
+        Some(help) => format!("{}; {help}", problem.text),
+        None => problem.text.clone(),
+    };
+    problems.iter().map(text).collect::<Vec<_>>().join("; ")
 }

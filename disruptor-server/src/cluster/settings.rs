@@ -1,50 +1,148 @@
 //! The settings of a server that belongs to a cluster.
 
+use std::fmt;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
+use disruptor_cluster::{Access, hide_login, membership};
 use disruptor_engine::config::{ByteSize, TimeSpan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::Secret;
 
-/// The settings of a server that belongs to a cluster. With `disruptor serve --cluster` alone, all have their
-/// defaults.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct ClusterSettings {
-    /// The cluster's name. Several clusters can use the same NATS servers. The default is `disruptor`.
-    pub name: Option<String>,
-    /// This server's name in the cluster. The default is that of the machine.
-    pub node: Option<String>,
-    /// The address and port for gossip. The default is `127.0.0.1:7946`.
-    #[schemars(with = "Option<String>")]
-    pub bind: Option<SocketAddr>,
-    /// The address at which other servers reach this one for gossip, if that isn't `bind`.
-    #[schemars(with = "Option<String>")]
-    pub advertise: Option<SocketAddr>,
-    /// Other servers of the cluster, as `host:port` of their gossip. One that runs is enough.
-    pub seeds: Vec<String>,
-    /// The secrets that encrypt gossip, at least 16 bytes each. The first encrypts, and all are understood, so
-    /// that a secret can be changed without a stop. Gossip beyond this machine needs one.
-    pub secrets: Vec<Secret>,
-    /// How often this server checks that another one lives. The default is 1 s.
-    pub probe_interval: Option<TimeSpan>,
-    /// How often it sends news to others. The default is 200 ms.
-    pub gossip_interval: Option<TimeSpan>,
-    /// How long a server that missed a check has time to object before it counts as down. The default is 5 s.
-    pub suspicion: Option<TimeSpan>,
-    /// The addresses of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`.
-    pub nats: Vec<String>,
-    /// The address at which clients and other servers reach this one. The default is made of `server.bind`.
-    pub url: Option<String>,
-    /// The time without a sign of a pipeline's leader after which another server takes over. The default is
-    /// 1.5 s.
-    pub lease: Option<TimeSpan>,
-    /// The number of NATS servers that keep each stream. The default is 3 in a cluster, and otherwise 1.
-    pub replicas: Option<usize>,
-    /// The size that JetStream keeps of each stream. The default is 1 GiB.
-    pub keep: Option<ByteSize>,
+/// Declares the keys of `server.cluster` once for three types. Programs build a [`ClusterSettings`] by naming
+/// its fields, so it can't get more; and serde's `flatten` would lose the places of mistakes.
+macro_rules! keys {
+    (
+        settings { $($(#[$setting_meta:meta])* $setting:ident: $setting_type:ty,)* }
+        options { $($(#[$option_meta:meta])* $option:ident: $option_type:ty,)* }
+    ) => {
+        /// The settings of a server that belongs to a cluster. With `disruptor serve --cluster` alone, all
+        /// have their defaults. [`ClusterOptions`] has more.
+        #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+        #[serde(deny_unknown_fields, default)]
+        pub struct ClusterSettings {
+            $($(#[$setting_meta])* pub $setting: $setting_type,)*
+        }
+
+        /// The settings of a server in a cluster beside its [`ClusterSettings`].
+        #[derive(Clone, Debug, Default, Serialize)]
+        #[non_exhaustive]
+        pub struct ClusterOptions {
+            $($(#[$option_meta])* pub $option: $option_type,)*
+        }
+
+        /// The settings of a server that belongs to a cluster. With `disruptor serve --cluster` alone, all
+        /// have their defaults.
+        #[derive(Default, Serialize, Deserialize, JsonSchema)]
+        #[serde(deny_unknown_fields, default)]
+        #[schemars(rename = "ClusterSettings")]
+        pub(crate) struct ClusterTable {
+            $($(#[$setting_meta])* $setting: $setting_type,)*
+            $($(#[$option_meta])* $option: $option_type,)*
+        }
+
+        impl ClusterTable {
+            pub(crate) fn split(self) -> (ClusterSettings, ClusterOptions) {
+                (
+                    ClusterSettings { $($setting: self.$setting,)* },
+                    ClusterOptions { $($option: self.$option,)* },
+                )
+            }
+        }
+
+        impl ClusterOptions {
+            /// Takes from `other` what these options don't say.
+            pub(crate) fn or(self, other: Self) -> Self {
+                Self { $($option: self.$option.or(other.$option),)* }
+            }
+        }
+    };
+}
+
+keys! {
+    settings {
+        /// The cluster's name. Several clusters can use the same NATS servers. The default is `disruptor`.
+        name: Option<String>,
+        /// This server's name in the cluster. The default is that of the machine.
+        node: Option<String>,
+        /// The address and port for gossip. The default is `127.0.0.1:7946`.
+        #[schemars(with = "Option<String>")]
+        bind: Option<SocketAddr>,
+        /// The address at which other servers reach this one for gossip, if that isn't `bind`.
+        #[schemars(with = "Option<String>")]
+        advertise: Option<SocketAddr>,
+        /// Other servers of the cluster, as `host:port` of their gossip. One that runs is enough.
+        seeds: Vec<String>,
+        /// The secrets that encrypt gossip, at least 16 bytes each. The first encrypts, and all are
+        /// understood, so that a secret can be changed without a stop. Gossip beyond this machine needs one.
+        secrets: Vec<Secret>,
+        /// How often this server checks that another one lives. The default is 1 s.
+        probe_interval: Option<TimeSpan>,
+        /// How often it sends news to others. The default is 200 ms.
+        gossip_interval: Option<TimeSpan>,
+        /// How long a server that missed a check has time to object before it counts as down. The default
+        /// is 5 s.
+        suspicion: Option<TimeSpan>,
+        /// The addresses of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. An
+        /// address can have a login: `nats://user:password@host` or `nats://token@host`.
+        nats: Vec<String>,
+        /// The address at which clients and other servers reach this one. The default is made of
+        /// `server.bind`.
+        url: Option<String>,
+        /// The time without a sign of a pipeline's leader after which another server takes over. The default
+        /// is 1.5 s.
+        lease: Option<TimeSpan>,
+        /// The number of NATS servers that keep each stream. The default is 3 in a cluster, and otherwise
+        /// 1.
+        replicas: Option<usize>,
+        /// The size that JetStream keeps of each stream. The default is 1 GiB.
+        keep: Option<ByteSize>,
+    }
+    options {
+        /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default is
+        /// false.
+        redirect: Option<bool>,
+        /// Whether this server gives and takes the lead of pipelines, so that all servers lead about as many.
+        /// The default is true.
+        balance: Option<bool>,
+        /// The authorities that sign the certificates of the other servers, in PEM format.
+        ca_file: Option<PathBuf>,
+        /// A file with the token for NATS.
+        nats_token_file: Option<PathBuf>,
+        /// A file with the JWT and seed of a NATS user, as `nsc` writes it (`.creds`).
+        nats_credentials_file: Option<PathBuf>,
+        /// A file with the seed of a NATS user's nkey (`SU…`).
+        nats_nkey_file: Option<PathBuf>,
+        /// The authorities that sign the certificates of the NATS servers, in PEM format. The default is those
+        /// of the system.
+        nats_ca_file: Option<PathBuf>,
+        /// This server's certificate for NATS servers that verify their clients, in PEM format.
+        nats_certificate_file: Option<PathBuf>,
+        /// The private key of that certificate, in PEM format.
+        nats_key_file: Option<PathBuf>,
+    }
+}
+
+/// Hides the logins in the addresses of NATS.
+impl fmt::Debug for ClusterSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClusterSettings {}", self.to_shown())
+    }
+}
+
+impl ClusterOptions {
+    pub(super) fn access(&self) -> Access {
+        let mut access = Access::default();
+        access.token_file.clone_from(&self.nats_token_file);
+        access.credentials_file.clone_from(&self.nats_credentials_file);
+        access.nkey_file.clone_from(&self.nats_nkey_file);
+        access.ca_file.clone_from(&self.nats_ca_file);
+        access.certificate_file.clone_from(&self.nats_certificate_file);
+        access.key_file.clone_from(&self.nats_key_file);
+        access
+    }
 }
 
 impl ClusterSettings {
@@ -70,8 +168,54 @@ impl ClusterSettings {
         }
     }
 
+    /// Returns the settings as JSON without secrets.
+    pub(crate) fn to_shown(&self) -> serde_json::Value {
+        let nats = self.nats.iter().map(|address| hide_login(address)).collect();
+        serde_json::json!(Self { nats, ..self.clone() })
+    }
+
+    /// Returns the settings for gossip, for a server that clients reach at `url`.
+    pub(super) fn for_gossip(&self, url: &str) -> Result<membership::Settings, membership::Error> {
+        let bind = self.bind.unwrap_or_else(|| ([127, 0, 0, 1], 7946).into());
+        let mut gossip =
+            membership::Settings::new(self.node(), bind).http(url).version(env!("CARGO_PKG_VERSION"));
+        for seed in &self.seeds {
+            gossip = gossip.seed(seed);
+        }
+        for secret in &self.secrets {
+            gossip = gossip.secret(membership::Secret::new(secret.reveal())?);
+        }
+        if let Some(address) = self.advertise {
+            gossip = gossip.advertise(address);
+        }
+        if let Some(time) = self.probe_interval {
+            gossip = gossip.probe_interval(time.0);
+        }
+        if let Some(time) = self.gossip_interval {
+            gossip = gossip.gossip_interval(time.0);
+        }
+        if let Some(time) = self.suspicion {
+            gossip = gossip.suspicion(time.0);
+        }
+        Ok(gossip)
+    }
+
+    /// Returns the settings for replication, for a server that clients reach at `url`.
+    pub(super) fn for_replication(&self, url: &str) -> disruptor_cluster::Settings {
+        let default = disruptor_cluster::Settings::default();
+        disruptor_cluster::Settings {
+            cluster: self.name.clone().unwrap_or(default.cluster),
+            node: self.node(),
+            url: url.to_owned(),
+            servers: if self.nats.is_empty() { default.servers } else { self.nats.clone() },
+            lease: self.lease.map_or(default.lease, |lease| lease.0),
+            replicas: self.replicas,
+            keep: self.keep.map_or(default.keep, |keep| keep.0),
+        }
+    }
+
     /// Returns this server's name.
-    pub(crate) fn node(&self) -> String {
+    fn node(&self) -> String {
         self.node.clone().unwrap_or_else(|| {
             let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
             let plain = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '-' };

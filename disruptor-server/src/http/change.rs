@@ -11,7 +11,6 @@ use super::manage::{PipelineDetails, blocking, read_definition};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared, find};
 use crate::pipeline::{Definition, Problem};
-use crate::pipelines::ChangeError;
 
 /// The longest time for which a request waits for the present events of stages.
 const STOP: Duration = Duration::from_secs(5);
@@ -20,7 +19,8 @@ const STOP: Duration = Duration::from_secs(5);
 ///
 /// The events stay, and stages with the same name go on where they are. A stage that the new definition
 /// doesn't have loses its place. Clients are asked to come again while this happens, which takes some
-/// milliseconds.
+/// milliseconds. In a cluster, a `local` pipeline can become `quorum` or `async`: the other servers then copy
+/// its events.
 #[utoipa::path(
     put,
     path = "/api/v1/disruptor/{pipeline}",
@@ -52,13 +52,6 @@ pub(super) async fn change(
             Problem::new(text).at("/name").help("create a pipeline with the new name"),
         ]));
     }
-    match blocking(move || app.pipelines.change(definition, STOP)).await? {
-        Ok(hosted) => Ok(json(StatusCode::OK, &PipelineDetails::of(&hosted)?)),
-        Err(ChangeError::Wrong(problems)) => Err(refused(problems)),
-        Err(ChangeError::Busy(stages)) => {
-            let detail = format!("these stages are still handling an event: {}", stages.join(", "));
-            Err(Failure::later(detail).help("try again, or delete the pipeline if a stage is stuck"))
-        }
-        Err(ChangeError::Missing) => Err(Failure::later("the pipeline was deleted meanwhile")),
-    }
+    let hosted = blocking(move || app.pipelines.change(definition, STOP)).await??;
+    Ok(json(StatusCode::OK, &PipelineDetails::of(&hosted)?))
 }

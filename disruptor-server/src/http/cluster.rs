@@ -275,7 +275,7 @@ pub(super) async fn join(State(app): State<Shared>, body: Bytes) -> Result<Respo
 pub(super) async fn leave(State(app): State<Shared>) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let it = Arc::clone(&cluster);
-    let busy = blocking(move || it.stop(HANDOVER)).await?;
+    let busy = blocking(move || it.leave(HANDOVER)).await?;
     if !busy.is_empty() {
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }

@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find};
 use crate::pipeline::{Definition, Pipeline, PipelineStatus, Problem, StageKinds, Topology};
-use crate::pipelines::{Created, Hosted};
+use crate::pipelines::{Created, Hosted, Refusal};
 
 /// The longest time for which a request waits for the present events of stages.
 const STOP: Duration = Duration::from_secs(5);
@@ -39,6 +39,19 @@ impl PipelineDetails {
             first: stream.first_sequence()?,
             next: stream.committed(),
         })
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        let plain = |failure: Self, help: Option<String>| help.into_iter().fold(failure, Self::help);
+        match refusal {
+            Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
+            Refusal::Conflict(it) => plain(Self::new(StatusCode::CONFLICT, it.text), it.help),
+            Refusal::Later(it) => plain(Self::later(it.text), it.help),
+            Refusal::NoRoom(it) => plain(Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text), it.help),
+            Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
+        }
     }
 }
 
@@ -94,7 +107,7 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
 pub(super) async fn create(State(app): State<Shared>, body: Bytes) -> Result<Response, Failure> {
     let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
     let definition = read_definition(&body, &app.pipelines.kinds()).map_err(refused)?;
-    let created = blocking(move || app.pipelines.create(definition)).await?.map_err(refused)?;
+    let created = blocking(move || app.pipelines.create(definition)).await??;
     let (status, hosted) = match created {
         Created::New(hosted) => (StatusCode::CREATED, hosted),
         Created::Known(hosted) => (StatusCode::OK, hosted),
@@ -164,8 +177,7 @@ pub(super) async fn delete(
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, Failure> {
     let (all, name) = (Arc::clone(&app), pipeline.clone());
-    let failed = |problem| Failure::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![problem]);
-    if blocking(move || all.pipelines.delete(&name)).await?.map_err(failed)? {
+    if blocking(move || all.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
     }
     Err(find(&app, &pipeline).err().unwrap_or_else(|| Failure::later("the pipeline was created again")))

@@ -391,16 +391,25 @@ impl Pipeline {
         self.inputs.stop();
         self.stages.stop(Duration::ZERO);
         self.stream.clone().close();
-        let removed = self.directory.with_extension("deleted");
-        // A deletion may have been interrupted.
-        let _ = fs::remove_dir_all(&removed);
-        // Without its definition this is no pipeline. The new name keeps threads that still end from writing
-        // to a new pipeline with the old name.
-        let result = fs::remove_file(self.directory.join(DEFINITION))
-            .and_then(|()| fs::rename(&self.directory, &removed))
-            .and_then(|()| fs::remove_dir_all(&removed));
-        result.map_err(|error| Problem::new(format!("cannot remove {}: {error}", self.directory.display())))
+        remove_directory(&self.directory)
     }
+}
+
+/// Removes the directory of a pipeline that somebody has deleted, if it is there.
+pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
+    let if_there = |result: std::io::Result<()>| match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    };
+    let removed = directory.with_extension("deleted");
+    // A deletion may have been interrupted.
+    let _ = fs::remove_dir_all(&removed);
+    // Without its definition this is no pipeline. The new name keeps threads that still end from writing to a
+    // new pipeline with the old name.
+    let result = if_there(fs::remove_file(directory.join(DEFINITION)))
+        .and_then(|()| if_there(fs::rename(directory, &removed)))
+        .and_then(|()| if_there(fs::remove_dir_all(&removed)));
+    result.map_err(|error| Problem::new(format!("cannot remove {}: {error}", directory.display())))
 }
 
 /// Tells the stages to end, but doesn't wait for them: one may be stuck.
@@ -456,13 +465,17 @@ pub(crate) fn read_definition(directory: &Path) -> Result<Definition, Vec<Proble
     })
 }
 
-/// Writes the definition so that a crash leaves the old or the new one. Only the owner can read its secrets.
 fn write_definition(directory: &Path, definition: &Definition) -> std::io::Result<()> {
-    let unfinished = directory.join("pipeline.unfinished");
+    replace_file(&directory.join(DEFINITION), definition.to_stored()?.as_bytes())
+}
+
+/// Writes a file so that a crash leaves the old or the new one. Only the owner can read its secrets.
+pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let unfinished = path.with_extension("unfinished");
     let mut file =
         fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(definition.to_stored()?.as_bytes())?;
+    file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(&unfinished, directory.join(DEFINITION))?;
-    fs::File::open(directory)?.sync_all()
+    fs::rename(&unfinished, path)?;
+    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
 }

@@ -46,6 +46,9 @@ struct Settings {
     /// The largest size of an event, such as `1 MiB`
     #[arg(long)]
     max_event: Option<String>,
+    /// Whether the servers of a cluster have replicas: `local`, `async` or `quorum`
+    #[arg(long)]
+    consistency: Option<String>,
 }
 
 impl Create {
@@ -54,17 +57,18 @@ impl Create {
             let (document, text) = read_document(file)?;
             return client.create_from(&text).map_err(|error| Failure::from(error).in_document(&document));
         }
-        let Settings { size, producers, wait_strategy, retention, max_event } = self.settings;
+        let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
         let mut definition = Definition::new(self.name.unwrap_or_default());
         if let Some(size) = size {
             definition = definition.size(size);
         }
         type Set = fn(Definition, String) -> Definition;
-        let texts: [(Option<String>, Set); 4] = [
+        let texts: [(Option<String>, Set); 5] = [
             (producers, Definition::producers),
             (wait_strategy, Definition::wait_strategy),
             (retention, Definition::retention),
             (max_event, Definition::max_event),
+            (consistency, Definition::consistency),
         ];
         for (text, set) in texts {
             if let Some(text) = text {

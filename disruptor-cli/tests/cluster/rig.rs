@@ -1,0 +1,233 @@
+//! Servers and nats-servers on loopback that a test can kill and restart.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use std::{fs, thread};
+
+use progress::Patience;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::{Server, errors, serve};
+
+/// Repeats a function until it succeeds. Its last error says what is missing.
+pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let mut patience = Patience::default();
+    loop {
+        match attempt() {
+            Ok(found) => return found,
+            Err(missing) => patience.check(&missing),
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+}
+
+pub(crate) fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a free port").port()
+}
+
+/// Ends with the test, also if that is killed.
+pub(crate) struct Nats {
+    child: Option<Child>,
+    directory: TempDir,
+    pub(crate) port: u16,
+}
+
+impl Nats {
+    pub(crate) fn start() -> Self {
+        Self::with("jetstream { store_dir: store }")
+    }
+
+    pub(crate) fn with(config: &str) -> Self {
+        let (directory, port) = (tempfile::tempdir().expect("a directory"), free_port());
+        fs::write(directory.path().join("conf"), format!("listen: 127.0.0.1:{port}\n{config}\n"))
+            .expect("written");
+        let mut nats = Self { child: None, directory, port };
+        nats.resume();
+        nats
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("nats://127.0.0.1:{}", self.port)
+    }
+
+    pub(crate) fn resume(&mut self) {
+        let program = std::env::var_os("NATS_SERVER").expect("`ci/nats` sets it");
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL"]).arg(program).args(["--config", "conf"]);
+        command.current_dir(self.directory.path()).stdout(Stdio::null()).stderr(Stdio::null());
+        self.child = Some(command.spawn().expect("nats-server starts"));
+        eventually(|| TcpStream::connect(("127.0.0.1", self.port)).map_err(|error| error.to_string()));
+    }
+
+    pub(crate) fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            child.kill().expect("it runs");
+            child.wait().expect("it has ended");
+        }
+    }
+
+    /// Restarts it with the data that [`back_up`](Self::back_up) has saved, or without any.
+    pub(crate) fn roll_back(&mut self) {
+        self.kill();
+        let [store, backup] = ["store", "backup"].map(|name| self.directory.path().join(name));
+        fs::remove_dir_all(&store).expect("removed");
+        if backup.exists() {
+            fs::rename(backup, store).expect("restored");
+        }
+        self.resume();
+    }
+
+    pub(crate) fn back_up(&mut self) {
+        self.kill();
+        let copy =
+            Command::new("cp").args(["-a", "store", "backup"]).current_dir(self.directory.path()).status();
+        assert!(copy.expect("cp runs").success());
+        self.resume();
+    }
+
+    /// Sends a message with these lines as its headers, and returns JetStream's response, or null.
+    pub(crate) fn request(&self, subject: &str, headers: &str, body: &str) -> Value {
+        let mut link = TcpStream::connect(("127.0.0.1", self.port)).expect("connected");
+        link.set_read_timeout(Some(Duration::from_secs(2))).expect("set");
+        let head = format!("NATS/1.0\r\n{headers}\r\n");
+        let (head_bytes, bytes) = (head.len(), head.len() + body.len());
+        let hello = json!({"verbose": false, "headers": true});
+        write!(
+            link,
+            "CONNECT {hello}\r\nSUB back 1\r\nHPUB {subject} back {head_bytes} {bytes}\r\n{head}{body}\r\n"
+        )
+        .expect("sent");
+        let response = BufReader::new(link).lines().map_while(Result::ok).find(|line| line.starts_with('{'));
+        response.and_then(|line| serde_json::from_str(&line).ok()).unwrap_or_default()
+    }
+
+    /// Returns the names of the logs, which end with the ids of their pipelines.
+    pub(crate) fn logs(&self) -> Vec<String> {
+        let names = self.request("$JS.API.STREAM.NAMES", "", "");
+        let names = names["streams"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        names.filter(|name| !name.starts_with("KV_")).map(str::to_owned).collect()
+    }
+
+    pub(crate) fn wait_for_logs(&self, check: impl Fn(&[String]) -> bool) {
+        eventually(|| {
+            let logs = self.logs();
+            check(&logs).then_some(()).ok_or(format!("the logs are {logs:?}"))
+        });
+    }
+}
+
+impl Drop for Nats {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// A server in a cluster. It also has the local pipeline `orders`.
+pub(crate) struct Node(Server);
+
+impl Deref for Node {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.0
+    }
+}
+
+impl Node {
+    pub(crate) fn start(name: &str, nats: &Nats) -> Self {
+        Self::with(name, json!({"nats": [nats.url()]}), json!([]))
+    }
+
+    /// Starts a server with these keys in `server.cluster`, and these pipelines in its configuration.
+    pub(crate) fn with(name: &str, mut cluster: Value, pipelines: Value) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        (cluster["node"], cluster["bind"]) = (name.into(), "127.0.0.1:0".into());
+        if cluster["keep"].is_null() {
+            cluster["keep"] = "1 MiB".into();
+        }
+        let config = json!({"server": {"cluster": cluster}, "pipelines": pipelines});
+        fs::write(directory.path().join("config.json"), config.to_string()).expect("written");
+        let (process, url) = Self::serve(directory.path());
+        Self(Server { process, url, directory })
+    }
+
+    fn serve(directory: &Path) -> (Child, String) {
+        serve(directory, "127.0.0.1:0", &["--config", directory.join("config.json").to_str().expect("UTF-8")])
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.0.process.kill().expect("it runs");
+        self.0.process.wait().expect("it has ended");
+    }
+
+    pub(crate) fn resume(&mut self) {
+        (self.0.process, self.0.url) = Self::serve(self.directory.path());
+    }
+
+    pub(crate) fn path(&self, inside: &str) -> PathBuf {
+        self.directory.path().join("data").join(inside)
+    }
+
+    /// Returns the address of its gossip, while it knows no other server.
+    pub(crate) fn gossip(&self) -> String {
+        self.json(&["cluster", "members"])[0]["address"].as_str().expect("an address").to_owned()
+    }
+
+    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.retry(&[arguments, &["-o", "json"]].concat())).expect("JSON")
+    }
+
+    /// Repeats a command until it succeeds, and returns what it prints.
+    pub(crate) fn retry(&self, arguments: &[&str]) -> String {
+        eventually(|| {
+            let output = self.command(arguments).output().expect("the program");
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            if output.status.success() {
+                Ok(text)
+            } else {
+                Err(format!("{arguments:?}: {}", errors(&output)))
+            }
+        })
+    }
+
+    /// Repeats a command until its result satisfies `check`.
+    pub(crate) fn wait(&self, arguments: &[&str], check: impl Fn(&Value) -> bool) {
+        eventually(|| {
+            let found = self.json(arguments);
+            check(&found).then_some(()).ok_or(format!("{arguments:?}: {found}"))
+        });
+    }
+
+    /// Creates a replicated pipeline with one event.
+    pub(crate) fn create(&self, pipeline: &str, event: &str) {
+        self.retry(&["pipeline", "create", pipeline, "--consistency", "quorum"]);
+        self.retry(&["cluster", "promote", pipeline]);
+        self.run(&["event", "publish", pipeline, event]);
+    }
+
+    pub(crate) fn wait_for_events(&self, pipeline: &str, events: &[&str]) {
+        eventually(|| {
+            let read = self.retry(&["event", "read", pipeline, "--data"]);
+            read.lines().eq(events.iter().copied()).then_some(()).ok_or(format!("`{pipeline}` has {read:?}"))
+        });
+    }
+
+    /// Waits until its disk has the record of a pipeline with events, and returns the id.
+    pub(crate) fn saved_id(&self, pipeline: &str) -> u64 {
+        eventually(|| {
+            let text = fs::read(self.path(pipeline).join("declaration.json")).map_err(|it| it.to_string())?;
+            let listing = serde_json::from_slice::<Value>(&text).expect("JSON")["listing"].take();
+            listing["id"].as_u64().filter(|_| listing["has_events"] == true).ok_or(listing.to_string())
+        })
+    }
+
+    pub(crate) fn moved_aside(&self) -> Vec<PathBuf> {
+        let paths = fs::read_dir(self.path("")).expect("listed").map(|entry| entry.expect("an entry").path());
+        paths.filter(|path| path.to_string_lossy().contains(".aside-")).collect()
+    }
+}

@@ -1,0 +1,97 @@
+//! What operators do with a cluster: replicate a local pipeline, choose leaders, and try it all out.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
+use std::process::{Child, Stdio};
+
+use progress::{until, within};
+use serde_json::{Value, json};
+
+use crate::common::Server;
+use crate::rig::{Nats, Node};
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
+    within("a local pipeline becomes replicated", || {
+        let nats = Nats::start();
+        let [mut a, b, c] = ["a", "b", "c"].map(|name| Node::start(name, &nats));
+        b.run(&["pipeline", "delete", "orders", "--yes"]);
+        a.run(&["event", "publish", "orders", "1"]);
+        c.run(&["event", "publish", "orders", "9"]);
+        let error = a.fail(&["pipeline", "create", "orders", "--consistency", "quorum"], 2);
+        assert!(error.contains("another definition") && nats.logs().is_empty(), "{error}");
+
+        a.run(&["cluster", "replicate", "orders"]);
+        a.run(&["event", "publish", "orders", "2"]);
+        b.wait_for_events("orders", &["1", "2"]);
+        assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
+        // Its command line still asks for a local `orders`.
+        a.kill();
+        a.resume();
+        b.retry(&["cluster", "promote", "orders"]);
+        b.run(&["event", "publish", "orders", "3"]);
+        a.wait_for_events("orders", &["1", "2", "3"]);
+
+        b.run(&["pipeline", "delete", "orders", "--yes"]);
+        until("the replica is removed", || !a.path("orders").exists());
+        c.run(&["pipeline", "create", "other", "--consistency", "async"]);
+        assert_eq!(c.data("orders"), ["9"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn leaders_spread_except_those_that_were_promoted() {
+    within("leaders spread", || {
+        let nats = Nats::start();
+        let a = Node::start("a", &nats);
+        for name in ["p1", "p2", "p3", "p4"] {
+            a.retry(&["pipeline", "create", name, "--consistency", "quorum"]);
+        }
+        for name in ["p1", "p4"] {
+            a.run(&["cluster", "promote", name]);
+        }
+        let b = Node::with("b", json!({"nats": [nats.url()], "seeds": [a.gossip()]}), json!([]));
+        b.wait(&["cluster", "members"], |members| {
+            members[0]["leads"] == json!(["p1", "p4"]) && members[1]["leads"] == json!(["p2", "p3"])
+        });
+    });
+}
+
+/// Is killed with the test.
+struct Trial(Child);
+
+impl Drop for Trial {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_trial_starts_a_cluster_that_ends_with_it() {
+    within("a trial starts a cluster", || {
+        let shell = Server::start();
+        let data = shell.directory.path().join("my trial");
+        let trial = ["cluster", "trial", "--port", "0", "--data", data.to_str().expect("UTF-8")];
+        let error = shell.fail(&[&trial[..], &["--nats-server", "./missing"]].concat(), 1);
+        assert!(error.contains("install nats-server"), "{error}");
+
+        let mut running = Trial(shell.command(&trial).stdout(Stdio::piped()).spawn().expect("the program"));
+        let lines = BufReader::new(running.0.stdout.take().expect("its output")).lines().take(6);
+        let url = |line: String| line.split_whitespace().nth(1).expect("an address").to_owned();
+        let urls: Vec<_> = lines.map(|line| url(line.expect("a line"))).collect();
+        assert!(shell.fail(&trial, 1).contains("another trial"));
+        shell.run(&["--url", &urls[3], "event", "publish", "orders", "1"]);
+        until("the third server has the event", || {
+            let details = shell.run(&["--url", &urls[5], "pipeline", "get", "orders", "-o", "json"]);
+            serde_json::from_str::<Value>(&details).expect("JSON")["next"] == 1
+        });
+
+        drop(running);
+        let listens = |url: &String| TcpStream::connect(url.split_once("://").expect("a scheme").1).is_ok();
+        until("all processes have ended", || !urls.iter().any(listens));
+    });
+}

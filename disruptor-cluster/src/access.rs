@@ -1,0 +1,203 @@
+//! How a node logs in to the NATS servers, and which certificates it uses.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use async_nats::rustls::pki_types::pem::PemObject;
+use async_nats::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use async_nats::rustls::{ClientConfig, RootCertStore, crypto};
+use async_nats::{ConnectOptions, ServerAddr};
+use percent_encoding::percent_decode_str;
+
+use crate::Error;
+
+/// The files with which a node [connects](crate::Cluster::connect_with) to NATS. They are read once.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Access {
+    /// A token.
+    pub token_file: Option<PathBuf>,
+    /// A user's JWT and seed, as `nsc` writes them (`.creds`).
+    pub credentials_file: Option<PathBuf>,
+    /// The seed of a user's nkey (`SU…`).
+    pub nkey_file: Option<PathBuf>,
+    /// The authorities that sign the certificates of the NATS servers, in PEM format, instead of those of the
+    /// system. With it, the node insists on TLS.
+    pub ca_file: Option<PathBuf>,
+    /// The node's own certificate, in PEM format, for servers that verify their clients.
+    pub certificate_file: Option<PathBuf>,
+    /// The private key of that certificate, in PEM format.
+    pub key_file: Option<PathBuf>,
+}
+
+/// Returns the address of a NATS server as it can be shown: `nats://***@10.0.0.1:4222`.
+#[must_use]
+pub fn hide_login(address: &str) -> String {
+    match split(address) {
+        (scheme, Some(_), host) => format!("{scheme}***@{host}"),
+        _ => address.to_owned(),
+    }
+}
+
+/// Returns the scheme with its `://`, the login, and the rest. Unlike a parser of URLs, this allows `/`, `#`
+/// and `@` in passwords, which would otherwise end up in a host's name and so in errors.
+fn split(address: &str) -> (&str, Option<&str>, &str) {
+    let is_scheme = |end: &usize| address[..*end].bytes().all(|byte| byte.is_ascii_alphabetic());
+    let (scheme, rest) = address.split_at(address.find("://").filter(is_scheme).map_or(0, |end| end + 3));
+    match rest.rsplit_once('@') {
+        Some((login, host)) => (scheme, Some(login), host),
+        None => (scheme, None, rest),
+    }
+}
+
+impl Access {
+    /// Returns the addresses without their logins, and options that log in. The client itself ignores a login
+    /// in an address.
+    pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
+        let (mut servers, mut first_login) = (Vec::new(), None);
+        for address in addresses {
+            let wrong = |remedy| Error::Setting { setting: "nats", value: hide_login(address), remedy };
+            let (scheme, login, host) = split(address.trim());
+            if login.is_some_and(|login| *first_login.get_or_insert(login) != login) {
+                return Err(wrong("give all addresses the same login, or only the first one"));
+            }
+            let server = format!("{scheme}{host}").parse();
+            servers.push(server.map_err(|error| {
+                Error::nats("connect to the NATS servers", format_args!("{}: {error}", hide_login(address)))
+            })?);
+        }
+        let mut options = self.login(first_login)?;
+        if self.ca_file.is_some() || self.certificate_file.is_some() || self.key_file.is_some() {
+            options = options.tls_client_config(self.tls()?).require_tls(true);
+        }
+        Ok((servers, options))
+    }
+
+    fn login(&self, in_address: Option<&str>) -> Result<ConnectOptions, Error> {
+        let options = ConnectOptions::new();
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        match (in_address, &self.token_file, &self.credentials_file, &self.nkey_file) {
+            (None, None, None, None) => Ok(options),
+            (Some(login), None, None, None) => Ok(match login.split_once(':') {
+                Some((user, password)) => options.user_and_password(decode(user), decode(password)),
+                None => options.token(decode(login)),
+            }),
+            (None, Some(path), None, None) => {
+                let file = File("read `nats_token_file`", path, "name a file that has the token");
+                Ok(options.token(file.read()?))
+            }
+            (None, None, Some(path), None) => {
+                let file = File("read `nats_credentials_file`", path, "name a `.creds` file of `nsc`");
+                // The client's parser needs the last line end.
+                options.credentials(&(file.read()? + "\n")).map_err(|error| file.error(error))
+            }
+            (None, None, None, Some(path)) => {
+                let file =
+                    File("read `nats_nkey_file`", path, "name a file with a line that starts with `SU`");
+                let text = file.read()?;
+                let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
+                Ok(options.nkey(seed.ok_or_else(|| file.error("it has no seed of a user"))?.to_owned()))
+            }
+            _ => Err(Error::Refused {
+                action: "log in to NATS",
+                reason: "the settings have several logins".to_owned(),
+                remedy: "keep one of the login in the address, `nats_token_file`, `nats_credentials_file` \
+                         and `nats_nkey_file`",
+            }),
+        }
+    }
+
+    /// The client could read these files itself, but not with a BOM, and it wouldn't say which one is wrong.
+    fn tls(&self) -> Result<ClientConfig, Error> {
+        const PEM: &str = "name a file in PEM format";
+        let mut roots = RootCertStore::empty();
+        if let Some(path) = &self.ca_file {
+            let file = File("read `nats_ca_file`", path, PEM);
+            for certificate in file.certificates()? {
+                roots.add(certificate).map_err(|error| file.error(error))?;
+            }
+        } else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        #[expect(deprecated, reason = "the other provider takes minutes to build")]
+        let provider = Arc::new(crypto::ring::default_provider());
+        let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config = config.map_err(|error| Error::nats("set up TLS", error))?.with_root_certificates(roots);
+        match (&self.certificate_file, &self.key_file) {
+            (None, None) => Ok(config.with_no_client_auth()),
+            (Some(certificate), Some(key)) => {
+                let chain = File("read `nats_certificate_file`", certificate, PEM).certificates()?;
+                let file = File("read `nats_key_file`", key, "name the certificate's key, in PEM format");
+                // The parser's error can quote the file.
+                let key = PrivateKeyDer::from_pem_slice(file.read()?.as_bytes());
+                let key = key.map_err(|_| file.error("it has no private key"))?;
+                config.with_client_auth_cert(chain, key).map_err(|error| file.error(error))
+            }
+            _ => Err(Error::Refused {
+                action: "set up TLS",
+                reason: "a client certificate needs two files".to_owned(),
+                remedy: "set both `nats_certificate_file` and `nats_key_file`",
+            }),
+        }
+    }
+}
+
+/// A file that a setting names: the action for errors, the path, and the remedy.
+struct File<'a>(&'static str, &'a Path, &'static str);
+
+impl File<'_> {
+    fn error(&self, error: impl Display) -> Error {
+        Error::Refused { action: self.0, reason: format!("{}: {error}", self.1.display()), remedy: self.2 }
+    }
+
+    /// Returns the text without what editors add to it.
+    fn read(&self) -> Result<String, Error> {
+        let text = std::fs::read_to_string(self.1).map_err(|error| self.error(error))?;
+        let text = text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n");
+        if text.is_empty() { Err(self.error("it is empty")) } else { Ok(text) }
+    }
+
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.read()?.as_bytes()).collect();
+        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error("it has no certificate"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logins_are_hidden_whatever_they_contain() {
+        for login in ["me:secret", "secret", "me:se/c#r@et", "me:se://cret"] {
+            assert_eq!(hide_login(&format!("tls://{login}@host:1")), "tls://***@host:1");
+            assert_eq!(hide_login(&format!("{login}@host")), "***@host");
+        }
+        assert_eq!(hide_login("nats://host"), "nats://host");
+        let servers = vec!["nats://me:secret@host".to_owned()];
+        assert!(!format!("{:?}", crate::Settings { servers, ..Default::default() }).contains("secret"));
+    }
+
+    #[test]
+    fn mistakes_name_the_setting_and_no_secret() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let file = Some(scratch.path().join("file"));
+        std::fs::write(scratch.path().join("file"), "secret").expect("written");
+        let none = Access::default;
+        for (access, addresses, expected) in [
+            (none(), "nats://a:secret@x nats://b:secret@y", "the same login"),
+            (none(), "nats://a:secret@x:port", "nats://***@x:port"),
+            (Access { token_file: file.clone(), ..none() }, "nats://secret@x", "several logins"),
+            (Access { token_file: Some(scratch.path().join("no")), ..none() }, "x", "`nats_token_file`"),
+            (Access { credentials_file: file.clone(), ..none() }, "x", "`nats_credentials_file`"),
+            (Access { nkey_file: file.clone(), ..none() }, "x", "no seed"),
+            (Access { ca_file: file.clone(), ..none() }, "x", "no certificate"),
+            (Access { key_file: file, ..none() }, "x", "set both"),
+        ] {
+            let addresses: Vec<_> = addresses.split(' ').map(str::to_owned).collect();
+            let error = access.options(&addresses).map(drop).expect_err(expected).to_string();
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        }
+    }
+}

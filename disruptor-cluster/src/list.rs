@@ -1,0 +1,295 @@
+//! The list of pipelines as it is stored: the key-value bucket `disruptor-CLUSTER` of JetStream.
+//!
+//! | key | value |
+//! |---|---|
+//! | `NAME` | a [`Listing`] as JSON. Earlier releases write only `id` and `definition` |
+//! | `NAME` | a delete marker with `{"id": ID}`. Earlier releases write an empty one |
+//! | `deleted/NAME/ID` | an empty delete marker: the tombstone of that pipeline, which stays for good |
+//!
+//! Earlier releases take every key with a value for a pipeline, and skip delete markers. Reads go to the
+//! server that leads the bucket, because an old value from another one would look like a rollback.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use async_nats::jetstream::context::PublishErrorKind;
+use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
+use async_nats::jetstream::{self, ErrorCode};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::api::explain;
+use crate::cluster::lock;
+use crate::provision::{PARALLEL_REQUESTS, list_name, list_subject};
+use crate::{Cluster, Error};
+
+/// The header that makes a message a delete marker.
+const OPERATION: &str = "KV-Operation";
+
+/// The start of the keys of tombstones.
+const TOMBSTONE: &str = "deleted/";
+
+const READ: &str = "read the list of pipelines";
+
+/// A [declaration](crate::Declaration), with what it takes to restore it after NATS has lost it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Listing {
+    /// Tells the pipeline from others with the same name.
+    pub id: u64,
+    /// The definition, which this crate doesn't read.
+    pub definition: String,
+    /// When the definition was given, in microseconds since 1970. It rises with each change, whatever the
+    /// clocks say.
+    #[serde(default)]
+    pub changed_micros: u64,
+    /// Whether a node has seen an event of this pipeline.
+    #[serde(default)]
+    pub has_events: bool,
+}
+
+impl Listing {
+    /// Returns the listing of a new pipeline.
+    #[must_use]
+    pub fn new(definition: &str) -> Self {
+        Self { has_events: false, ..Self::of_replica(fastrand::u64(1..), "") }.changed_to(definition)
+    }
+
+    /// Returns the listing of a replica that has none: its definition counts as the oldest, and it may have
+    /// events.
+    #[must_use]
+    pub fn of_replica(id: u64, definition: &str) -> Self {
+        Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
+    }
+
+    /// Returns the listing with a newer definition.
+    #[must_use]
+    pub fn changed_to(&self, definition: &str) -> Self {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let changed_micros = (now.as_micros() as u64).max(self.changed_micros.saturating_add(1));
+        Self { definition: definition.to_owned(), changed_micros, ..*self }
+    }
+}
+
+/// What the list says about a name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Content {
+    /// Nothing.
+    #[default]
+    Vacant,
+    /// This pipeline has the name.
+    Declared(Listing),
+    /// The pipeline with this id was deleted. Earlier releases don't say which.
+    Deleted(Option<u64>),
+}
+
+/// The place of a name in the list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Slot {
+    /// What it says.
+    pub content: Content,
+    /// When that was written, by the clock of NATS, in microseconds since 1970.
+    pub written_micros: u64,
+    /// Whether the listing comes from an earlier release, which doesn't tell whether there are events.
+    pub is_legacy: bool,
+    revision: u64,
+}
+
+impl Slot {
+    /// Returns the pipeline that has the name.
+    #[must_use]
+    pub fn listing(&self) -> Option<&Listing> {
+        match &self.content {
+            Content::Declared(listing) => Some(listing),
+            _ => None,
+        }
+    }
+
+    fn read(message: &StreamMessage) -> Result<Self, serde_json::Error> {
+        let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
+        let slot = Self { written_micros, revision: message.sequence, ..Self::default() };
+        if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
+            let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+            return Ok(Self { content: Content::Deleted(marker["id"].as_u64()), ..slot });
+        }
+        let value: Value = serde_json::from_slice(&message.payload)?;
+        let (is_legacy, mut listing) = (value["changed_micros"].is_null(), Listing::deserialize(value)?);
+        if is_legacy {
+            listing.changed_micros = written_micros;
+        }
+        Ok(Self { content: Content::Declared(listing), is_legacy, ..slot })
+    }
+}
+
+/// The list of a cluster's pipelines.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct List {
+    /// The names that are or were declared.
+    pub slots: BTreeMap<String, Slot>,
+    /// The names and ids of the pipelines that were deleted.
+    pub tombstones: BTreeSet<(String, u64)>,
+    /// When NATS created the list, in microseconds since 1970.
+    pub created_micros: u64,
+    /// The number of keys, and the number and time of the last change. A rollback alters them, too.
+    version: (u64, u64, i128),
+}
+
+/// Leaves out the definitions, which can have secrets.
+impl std::fmt::Debug for List {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("List").field("names", &self.slots.keys()).finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// Reads the list, with all slots or only that of one name. If there is none, this creates it.
+    ///
+    /// # Errors
+    /// Returns [`Error::Nats`] if JetStream doesn't answer, and [`Error::Refused`] or [`Error::NoRoom`] if it
+    /// refuses.
+    pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
+        self.runtime().block_on(async {
+            let stream = list_name(self.settings());
+            let Some(Info { created, state, .. }) = self.stream_info(READ, &stream).await? else {
+                return self.add_list().await.map(|()| List::default());
+            };
+            let mut list = List {
+                created_micros: (created.unix_timestamp_nanos() / 1000) as u64,
+                version: (state.messages, state.last_sequence, state.last_timestamp.unix_timestamp_nanos()),
+                ..List::default()
+            };
+            if let Some(last) = lock(&self.last_list).as_ref().filter(|last| last.version == list.version) {
+                return Ok(List { created_micros: list.created_micros, ..last.clone() });
+            }
+            let mut names = Vec::new();
+            for key in self.keys().await? {
+                match key.strip_prefix(TOMBSTONE).and_then(|rest| rest.rsplit_once('/')) {
+                    Some((name, id)) => list.tombstones.extend(id.parse().map(|id| (name.to_owned(), id))),
+                    None if only.is_none_or(|name| name == key) => names.push(key),
+                    None => {}
+                }
+            }
+            let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
+            list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
+            for (name, slot) in &list.slots {
+                if let Content::Deleted(Some(id)) = slot.content {
+                    // It may have been written after the keys were read.
+                    list.tombstones.insert((name.clone(), id));
+                }
+            }
+            if only.is_none() {
+                *lock(&self.last_list) = Some(list.clone());
+            }
+            Ok(list)
+        })
+    }
+
+    /// Gives a name to this pipeline. Returns false, and does nothing, if the slot is no longer as it was read.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list). Without a response from JetStream, the listing may be stored all the same.
+    pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+        let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
+        let message = PublishMessage::build().payload(payload.into());
+        let message = message.expected_last_subject_sequence(slot.revision);
+        self.runtime().block_on(self.write("declare the pipeline", name, message))
+    }
+
+    /// Deletes the pipeline with this id on all nodes, with its log. Another one of that name stays.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list). Repeating the call completes the deletion.
+    pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+        const ACTION: &str = "delete the pipeline";
+        let marker = || PublishMessage::build().header(OPERATION, "DEL");
+        self.runtime().block_on(async {
+            self.write(ACTION, &tombstone_key(name, id), marker()).await?;
+            loop {
+                let slot = self.slot(name).await?;
+                let message = marker().payload(json!({"id": id}).to_string().into());
+                if slot.listing().is_none_or(|listing| listing.id != id)
+                    || self.write(ACTION, name, message.expected_last_subject_sequence(slot.revision)).await?
+                {
+                    break;
+                }
+            }
+            // If this fails, the log only takes room.
+            let _ = self.delete_log(name, id).await;
+            Ok(())
+        })
+    }
+
+    /// Whether the list speaks against the pipeline with this id. One that is lost says nothing.
+    pub(crate) async fn is_gone(&self, name: &str, id: u64) -> Result<bool, Error> {
+        if self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_none() {
+            return Ok(false);
+        }
+        Ok(match self.slot(name).await?.content {
+            Content::Deleted(None) => true,
+            Content::Declared(listing) if listing.id != id => true,
+            _ => self.has_tombstone(name, id).await?,
+        })
+    }
+
+    pub(crate) async fn has_tombstone(&self, name: &str, id: u64) -> Result<bool, Error> {
+        let has_list = self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_some();
+        Ok(has_list && self.slot(&tombstone_key(name, id)).await?.content != Content::Vacant)
+    }
+
+    async fn keys(&self) -> Result<Vec<String>, Error> {
+        let (subject, prefix) =
+            (format!("STREAM.INFO.{}", list_name(self.settings())), list_subject(self.settings(), ""));
+        let mut keys = Vec::new();
+        loop {
+            let page = json!({"subjects_filter": ">", "offset": keys.len()});
+            let info = self.call_api::<Value>(READ, subject.clone(), &page).await?;
+            let info = info.map_err(|error| explain(READ, &error))?;
+            let Some(subjects) = info["state"]["subjects"].as_object() else { return Ok(keys) };
+            keys.extend(subjects.keys().map(|subject| subject.replacen(&prefix, "", 1)));
+            if subjects.is_empty() || info["total"].as_u64().unwrap_or(0) <= keys.len() as u64 {
+                return Ok(keys);
+            }
+        }
+    }
+
+    async fn slot(&self, key: &str) -> Result<Slot, Error> {
+        let stream = self.context().get_stream_no_info(list_name(self.settings())).await;
+        let stream = stream.map_err(|error| Error::nats(READ, error))?;
+        match stream.get_last_raw_message_by_subject(&list_subject(self.settings(), key)).await {
+            Ok(message) => Slot::read(&message).map_err(|error| Error::Refused {
+                action: READ,
+                reason: format!("the key `{key}` has no declaration: {error}"),
+                remedy: "delete that key from the bucket in NATS",
+            }),
+            Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => Ok(Slot::default()),
+            Err(error) => Err(self.unanswered(READ, error)),
+        }
+    }
+
+    /// Writes a key, and tells the other nodes. Returns false if another change came first.
+    async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
+        self.connected(action).await?;
+        let subject = list_subject(self.settings(), key);
+        let Err(error) = async { self.context().send_publish(subject, message).await?.await }.await else {
+            self.announce().await;
+            return Ok(true);
+        };
+        let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
+        match refusal {
+            _ if error.kind() == PublishErrorKind::WrongLastSequence => Ok(false),
+            // A cluster says this while the other change is still on its way.
+            Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
+            Some(refusal) => Err(explain(action, refusal)),
+            None => Err(self.unanswered(action, error)),
+        }
+    }
+}
+
+fn tombstone_key(name: &str, id: u64) -> String {
+    format!("{TOMBSTONE}{name}/{id}")
+}

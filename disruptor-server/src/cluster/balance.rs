@@ -1,0 +1,254 @@
+//! Spreads the leaders evenly.
+//!
+//! Gossip says who leads what, which leaders would give a pipeline up, and which standbys would take it. From
+//! that every server makes the same plan, and asks for the pipelines that the plan gives to it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use disruptor_cluster::membership::{self, Members, State};
+use disruptor_cluster::replication::{Role, Status};
+use disruptor_engine::Sequence;
+
+use super::{Cluster, Replica};
+use crate::app::{lock, log};
+
+/// How long servers and leaders stay as they are before anything moves.
+const CALM: Duration = Duration::from_secs(10);
+
+/// The time between two plans, in which gossip tells of the last one's result.
+const ROUND: Duration = Duration::from_secs(3);
+
+/// How long a server asks for a lead. A request that is repeated could reach a leader that was just promoted.
+const ASK_ONCE: Duration = Duration::from_millis(50);
+
+/// The pipelines that a server takes in a round.
+const MOVES: usize = 10;
+
+/// The first and the longest time before a server takes the same pipeline again.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+
+/// What a server remembers about a pipeline to tell whether its lead may move.
+#[derive(Default)]
+pub(super) struct Steadiness {
+    /// The epoch, and since when it has been there without a problem.
+    since: Option<(u64, Instant)>,
+    /// Where the leader was at the last look. A busy pipeline always has some lag, so a standby is current
+    /// if it has that much.
+    goal: Sequence,
+    /// When this server last asked for the lead, and how long it then waits.
+    asked: Option<(Instant, Duration)>,
+    /// When this server last offered its lead.
+    offered: Option<Instant>,
+    /// The number of operators' promotions that are on their way.
+    pub(super) promotions: usize,
+}
+
+impl Steadiness {
+    /// Whether another server may have planned to take the pipeline, and not yet heard anything else.
+    pub(super) fn was_offered(&self) -> bool {
+        self.offered.is_some_and(|time| time.elapsed() < ROUND)
+    }
+
+    fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
+        let is_current = status.next >= self.goal;
+        self.goal = status.next.saturating_add_unsigned(status.lag);
+        if status.problem.is_some() || status.leader.is_none() {
+            self.since = None;
+        } else if self.since.is_none_or(|(epoch, _)| epoch != status.epoch) {
+            self.since = Some((status.epoch, now));
+        }
+        let may_ask = self.asked.is_none_or(|(time, backoff)| now >= time + backoff);
+        self.since.is_some_and(|(_, time)| now >= time + CALM)
+            && (status.role == Role::Leader || is_current && may_ask)
+    }
+
+    fn note_request(&mut self, now: Instant) {
+        let recent = self.asked.filter(|(time, _)| now < *time + 2 * BACKOFF.1);
+        self.asked = Some((now, recent.map_or(BACKOFF.0, |(_, last)| (last * 2).min(BACKOFF.1))));
+    }
+}
+
+/// The state of the thread that gossips and balances.
+pub(super) struct Balancer {
+    /// The servers that are alive.
+    servers: Vec<String>,
+    next_round: Instant,
+}
+
+impl Balancer {
+    pub(super) fn new() -> Self {
+        Self { servers: Vec::new(), next_round: Instant::now() + CALM }
+    }
+
+    pub(super) fn turn(&mut self, cluster: &Cluster) {
+        cluster.register();
+        let (members, now) = (cluster.membership.members(), Instant::now());
+        let alive = members.iter().filter(|member| member.state == State::Alive);
+        let servers: Vec<_> = alive.map(|member| member.name.clone()).collect();
+        if servers != self.servers {
+            (self.servers, self.next_round) = (servers, now + CALM);
+        }
+        if now < self.next_round {
+            return;
+        }
+        self.next_round = now + ROUND;
+        let moves = plan(&seats(&members)).into_iter().filter(|(_, to)| *to == cluster.node());
+        for (seat, _) in moves.take(MOVES) {
+            let mut replicas = lock(&cluster.replicas);
+            let Some(Replica { replication: Some(replication), steadiness, .. }) =
+                replicas.get_mut(seat.name)
+            else {
+                continue;
+            };
+            // Gossip may be older than a promotion.
+            if replication.status().epoch == seat.epoch {
+                steadiness.note_request(now);
+                replication.ask_to_lead(ASK_ONCE);
+                drop(replicas);
+                let (name, leader) = (seat.name, seat.leader);
+                log(format_args!("pipeline `{name}`: asks `{leader}` to hand over, to spread the leaders"));
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Tells the other servers what this one does.
+    pub(super) fn register(&self) {
+        let now = Instant::now();
+        for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {
+            let Some(replication) = replication else { continue };
+            let status = replication.status();
+            // A promotion holds until another server leads.
+            if status.leader.as_deref().is_some_and(|leader| leader != self.node()) {
+                record.is_promoted &= steadiness.promotions > 0;
+            }
+            let is_movable = steadiness.is_movable(&status, now)
+                && !record.is_promoted
+                && self.options.balance != Some(false);
+            if is_movable && status.role == Role::Leader {
+                steadiness.offered = Some(now);
+            }
+            let role = match status.role {
+                Role::Leader => membership::Role::Leader,
+                Role::Standby => membership::Role::Standby,
+            };
+            let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
+            // A name that is too long for gossip can't have been declared.
+            let _ = self.membership.register(pipeline.movable(is_movable));
+        }
+    }
+}
+
+/// A pipeline that a server leads.
+#[derive(Clone, Debug)]
+struct Seat<'a> {
+    name: &'a str,
+    leader: &'a str,
+    epoch: u64,
+    /// The servers to which it can move.
+    takers: Vec<&'a str>,
+}
+
+fn seats(members: &Members) -> Vec<Seat<'_>> {
+    let mut seats = Vec::new();
+    for leader in members.iter() {
+        for led in leader.pipelines().filter(|it| it.role == membership::Role::Leader) {
+            if members.leader(&led.name).is_none_or(|it| it.name != leader.name) {
+                continue;
+            }
+            let takes = |it: &membership::Pipeline| {
+                led.is_movable && it.is_movable && it.epoch == led.epoch && it.role != led.role
+            };
+            let takers = members
+                .iter()
+                .filter(|member| {
+                    member.state == State::Alive && member.pipeline(&led.name).is_some_and(takes)
+                })
+                .map(|member| member.name.as_str());
+            seats.push(Seat {
+                name: &led.name,
+                leader: &leader.name,
+                epoch: led.epoch,
+                takers: takers.collect(),
+            });
+        }
+    }
+    seats
+}
+
+/// Returns the moves, each with its new leader, after which no other one would make the servers more even.
+fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    seats.iter().for_each(|seat| *counts.entry(seat.leader).or_default() += 1);
+    let (mut left, mut moves): (Vec<_>, _) = (seats.iter().collect(), Vec::new());
+    loop {
+        let count = |server| counts.get(server).copied().unwrap_or(0);
+        let options = left.iter().enumerate().flat_map(|(index, seat)| {
+            seat.takers.iter().map(move |to| (count(seat.leader).saturating_sub(count(to)), index, *to))
+        });
+        // With a difference of one, a move would only swap the counts.
+        let Some((_, index, to)) = options.max().filter(|(difference, ..)| *difference > 1) else {
+            return moves;
+        };
+        let seat = left.remove(index);
+        *counts.entry(seat.leader).or_default() -= 1;
+        *counts.entry(to).or_default() += 1;
+        moves.push((seat.clone(), to));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many pipelines `a`, `b` and `c` lead after the plan, and the number of its moves.
+    fn spread(counts: [usize; 3], takers: &[&'static str]) -> ([usize; 3], usize) {
+        let servers = ["a", "b", "c"];
+        let seat = |leader| Seat { name: "", leader, epoch: 1, takers: takers.to_vec() };
+        let seats: Vec<_> =
+            servers.iter().zip(counts).flat_map(|(it, count)| vec![seat(*it); count]).collect();
+        let (moves, mut counts) = (plan(&seats), counts);
+        let index = |server| servers.iter().position(|it| *it == server).expect("a server");
+        for (seat, to) in &moves {
+            counts[index(seat.leader)] -= 1;
+            counts[index(to)] += 1;
+        }
+        (counts, moves.len())
+    }
+
+    #[test]
+    fn the_plan_evens_out_with_the_fewest_moves_and_then_rests() {
+        let (mut counts, moves) = spread([65, 35, 0], &["a", "b", "c"]);
+        assert_eq!(spread(counts, &["a", "b", "c"]).1, 0);
+        counts.sort_unstable();
+        assert_eq!((counts, moves), ([33, 33, 34], 33));
+        assert_eq!(spread([1, 0, 0], &["b", "c"]), ([1, 0, 0], 0));
+    }
+
+    #[test]
+    fn only_willing_servers_get_pipelines() {
+        assert_eq!(spread([10, 0, 0], &["b"]).0, [5, 5, 0]);
+        assert_eq!(spread([10, 0, 0], &[]).0, [10, 0, 0]);
+    }
+
+    #[test]
+    fn a_standby_is_willing_once_it_is_calm_current_and_hasnt_just_asked() {
+        let (mut steadiness, start) = (Steadiness::default(), Instant::now());
+        let status = Status { leader: Some("a".to_owned()), ..Status::default() };
+        assert!(!steadiness.is_movable(&status, start));
+        let now = start + CALM;
+        assert!(steadiness.is_movable(&Status { lag: 5, ..status.clone() }, now));
+        assert!(!steadiness.is_movable(&Status { next: 4, lag: 1, ..status.clone() }, now));
+        let status = Status { next: 5, ..status };
+        assert!(steadiness.is_movable(&status, now));
+        steadiness.note_request(now);
+        steadiness.note_request(now);
+        assert!(!steadiness.is_movable(&status, now + BACKOFF.0));
+        let now = now + 2 * BACKOFF.0;
+        assert!(steadiness.is_movable(&status, now));
+        assert!(!steadiness.is_movable(&Status { problem: Some("full".to_owned()), ..status.clone() }, now));
+        assert!(!steadiness.is_movable(&status, now));
+    }
+}

@@ -1,0 +1,135 @@
+//! What a server keeps of the list of pipelines, so that it can restore what NATS loses.
+//!
+//! | in the data directory | content |
+//! |---|---|
+//! | `NAME/declaration.json` | a [`Record`] as JSON |
+//! | `deleted.json` | the tombstones as JSON: `[["NAME", ID], …]` |
+//! | `NAME.aside-TIME/` | a replica whose name another pipeline has now; the server doesn't open it |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use disruptor_cluster::Listing;
+use disruptor_cluster::replication::copy_id;
+use serde::{Deserialize, Serialize};
+
+use crate::pipeline::{Pipeline, STREAM, read_definition, replace_file};
+
+const RECORD: &str = "declaration.json";
+
+const TOMBSTONES: &str = "deleted.json";
+
+/// What a server knows about a pipeline of which it has a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) listing: Listing,
+    /// When NATS wrote the last entry in which this server saw the id, in microseconds since 1970, or 0.
+    #[serde(default)]
+    pub(super) seen_micros: u64,
+    /// Whether the pipeline was local, and isn't declared yet. This server must lead before others hear of
+    /// it, or one of them would begin an empty history.
+    #[serde(default)]
+    pub(super) is_converting: bool,
+    /// Whether an operator has chosen this server to lead.
+    #[serde(default)]
+    pub(super) is_promoted: bool,
+}
+
+impl Record {
+    pub(super) fn new(listing: Listing) -> Self {
+        Self { listing, seen_micros: 0, is_converting: false, is_promoted: false }
+    }
+
+    /// Reads the records of all replicas in a data directory.
+    pub(super) fn read_all(data: &Path) -> io::Result<BTreeMap<String, Self>> {
+        let read = |entry: fs::DirEntry| {
+            // What was moved aside, is being deleted, or is somebody's backup has a dot in its name.
+            let name = entry.file_name().into_string().ok().filter(|name| !name.contains('.'))?;
+            let record = Self::read(&entry.path())?;
+            let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
+            (definition["name"] == name).then_some((name, record))
+        };
+        Ok(fs::read_dir(data)?.flatten().filter_map(read).collect())
+    }
+
+    fn read(directory: &Path) -> Option<Self> {
+        let stored = fs::read(directory.join(RECORD)).ok();
+        let stored: Option<Self> = stored.and_then(|text| serde_json::from_slice(&text).ok());
+        // Earlier releases write no record, and don't update one.
+        let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
+        match definition.zip(copy_id(&directory.join(STREAM))) {
+            Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
+                Some(Self::new(Listing::of_replica(id, &definition.to_stored().ok()?)))
+            }
+            _ => stored,
+        }
+    }
+
+    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
+        fs::create_dir_all(directory)?;
+        replace_file(&directory.join(RECORD), &serde_json::to_vec_pretty(self)?)
+    }
+}
+
+/// Removes what makes a directory a replica. Its events stay.
+pub(super) fn unmark(directory: &Path) -> io::Result<()> {
+    for path in [directory.join(STREAM).join("replica.json"), directory.join(RECORD)] {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Whether the directory belongs to a replicated pipeline.
+pub(crate) fn is_replica(directory: &Path) -> bool {
+    directory.join(RECORD).exists() || read_definition(directory).is_ok_and(|it| it.is_replicated())
+}
+
+/// Whether it belongs to a local one. So does one whose definition can't be read.
+pub(super) fn is_local(directory: &Path) -> bool {
+    Pipeline::exists(directory) && !is_replica(directory)
+}
+
+/// Returns the pipeline whose directory was moved aside under this name.
+pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
+    name.split_once(".aside-").map(|(pipeline, _)| pipeline)
+}
+
+/// The names and ids of all pipelines of whose deletion this server knows.
+pub(super) struct Tombstones {
+    path: PathBuf,
+    pub(super) all: BTreeSet<(String, u64)>,
+    /// How many of them the file has.
+    saved: usize,
+}
+
+impl Tombstones {
+    pub(super) fn read(data: &Path) -> io::Result<Self> {
+        let path = data.join(TOMBSTONES);
+        let all: BTreeSet<_> = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+            text => serde_json::from_slice(&text?).map_err(|error| {
+                let remedy = "remove the file, and the server gets it from the cluster again";
+                io::Error::other(format!("{TOMBSTONES}: {error}; {remedy}"))
+            })?,
+        };
+        Ok(Self { path, saved: all.len(), all })
+    }
+
+    pub(super) fn has(&self, name: &str, id: u64) -> bool {
+        self.all.contains(&(name.to_owned(), id))
+    }
+
+    /// Adds tombstones, and writes the file if it lacks any. A full disk must not prevent a deletion, so a
+    /// later call just tries again.
+    pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
+        self.all.extend(more);
+        let write = || replace_file(&self.path, &serde_json::to_vec(&self.all)?);
+        if self.saved < self.all.len() && write().is_ok() {
+            self.saved = self.all.len();
+        }
+    }
+}

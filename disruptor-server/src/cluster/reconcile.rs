@@ -1,0 +1,308 @@
+//! Keeps the list in NATS and the replicas of this server alike.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_cluster::replication::{self, Replication, Role};
+use disruptor_cluster::{List, Listing, Slot};
+use disruptor_engine::config::Document;
+
+use super::disk::{Record, is_local};
+use super::host::Program;
+use super::step::{Facts, Step};
+use super::{Cluster, POLL, Replica, describe};
+use crate::app::{lock, log};
+use crate::pipeline::{Consistency, Definition, Problem};
+use crate::pipelines::Refusal;
+
+/// The time in which a pipeline hands over when its definition changes, and in which its thread ends.
+const HANDOVER: Duration = Duration::from_secs(5);
+
+/// How often a name is read again while other servers change it.
+const ATTEMPTS: usize = 20;
+
+impl Cluster {
+    /// Compares the whole list with this server. One pipeline's trouble doesn't hold up the others.
+    pub(super) fn reconcile(&self) -> Result<(), Refusal> {
+        self.save_records();
+        let list = self.read_list(None)?;
+        let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
+        names.extend(list.slots.keys().cloned());
+        let (mut result, mut hidden) = (Ok(()), Vec::new());
+        for name in names {
+            let slot = list.slots.get(&name).cloned().unwrap_or_default();
+            match self.step(&name, &slot, &list) {
+                Step::Nothing => {}
+                Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
+                Step::Follow(_) if self.has_local(&name) => hidden.push(name),
+                _ => {
+                    let _one_at_a_time = self.pipelines.lock_changes();
+                    result = result.and(self.settle(&name).map(drop));
+                }
+            }
+        }
+        lock(&self.state).hidden = hidden;
+        result.and(self.remove_unused_logs())
+    }
+
+    /// Reads the list, and exchanges tombstones with it: they decide everything else.
+    fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
+        // Taken before the list, so that one which comes in between doesn't look lost.
+        let known = lock(&self.tombstones).all.clone();
+        let list = self.nats.list(only)?;
+        lock(&self.tombstones).add(list.tombstones.difference(&known).cloned());
+        let mut lost = known.difference(&list.tombstones).peekable();
+        if lost.peek().is_none() {
+            return Ok(list);
+        }
+        lost.try_for_each(|(name, id)| self.nats.put_tombstone(name, *id))?;
+        Ok(self.nats.list(only)?)
+    }
+
+    /// Makes the list and this server agree about a name, and returns its slot. The caller has locked changes.
+    pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
+        for _ in 0..ATTEMPTS {
+            self.ensure_running()?;
+            let list = self.read_list(Some(name))?;
+            let slot = list.slots.get(name).cloned().unwrap_or_default();
+            match self.step(name, &slot, &list) {
+                Step::Nothing => return Ok(slot),
+                Step::Follow(_) if self.has_local(name) => return Ok(slot),
+                Step::Follow(listing) => {
+                    let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
+                    let seen_micros = slot.written_micros;
+                    self.follow(name, Record { listing, seen_micros, is_converting: false, ..known })?;
+                    return Ok(slot);
+                }
+                Step::Restore(listing) => self.restore(name, &listing, &slot)?,
+                Step::Delete(id) => self.erase(name, id)?,
+                Step::MoveAside => self.move_aside(name)?,
+            }
+        }
+        Err(Refusal::Later(Problem::new(format!("other servers keep changing the pipeline `{name}`"))))
+    }
+
+    fn step(&self, name: &str, slot: &Slot, list: &List) -> Step {
+        let own = self.record(name);
+        let facts = Facts {
+            own: own.as_ref(),
+            listed: &slot.content,
+            written_micros: slot.written_micros,
+            is_legacy: slot.is_legacy,
+            created_micros: list.created_micros,
+            is_deleted: &|id| lock(&self.tombstones).has(name, id),
+        };
+        let leads = || self.status(name).is_some_and(|status| status.role == Role::Leader);
+        match facts.step() {
+            Step::Restore(_) if own.is_some_and(|own| own.is_converting) && !leads() => Step::Nothing,
+            step => step,
+        }
+    }
+
+    /// Whether this server already does what [`Step::Follow`] asks for.
+    fn follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
+        lock(&self.replicas).get(name).is_some_and(|Replica { record, replication, .. }| {
+            replication.is_some() && record.listing == *listing && record.seen_micros == slot.written_micros
+        })
+    }
+
+    /// Whether a local pipeline has this name here.
+    pub(super) fn has_local(&self, name: &str) -> bool {
+        !self.has(name) && is_local(&self.pipelines.directory().join(name))
+    }
+
+    /// Returns what this server knows about a replica now.
+    pub(super) fn record(&self, name: &str) -> Option<Record> {
+        let hosted = self.pipelines.get(name);
+        let mut replicas = lock(&self.replicas);
+        let replica = replicas.get_mut(name)?;
+        replica.record.listing.has_events |= hosted.is_some_and(|it| it.pipeline.stream().committed() > 0);
+        Some(replica.record.clone())
+    }
+
+    /// Writes the records that have changed.
+    pub(super) fn save_records(&self) {
+        let _one_at_a_time = self.pipelines.lock_changes();
+        let names: Vec<_> = lock(&self.replicas).keys().cloned().collect();
+        names.iter().for_each(|name| self.save_record(name));
+    }
+
+    fn save_record(&self, name: &str) {
+        let Some(record) = self.record(name) else { return };
+        let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
+        // The stream reports a full disk, and the next round tries again.
+        if !is_saved
+            && record.write(&self.pipelines.directory().join(name)).is_ok()
+            && let Some(replica) = lock(&self.replicas).get_mut(name)
+        {
+            replica.saved = Some(record);
+        }
+    }
+
+    fn restore(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
+        if !self.nats.put_listing(name, listing, slot)? {
+            return Ok(());
+        }
+        let listed = slot.listing();
+        if listed.is_none_or(|it| (it.id, &it.definition) != (listing.id, &listing.definition)) {
+            log(format_args!("pipeline `{name}`: wrote it from this disk into the list in NATS"));
+        }
+        if let Some(empty) = listed.filter(|listed| listed.id != listing.id) {
+            lock(&self.state).unused_logs.insert((name.to_owned(), empty.id));
+        }
+        Ok(())
+    }
+
+    /// Replicates a pipeline with this record. The caller has locked changes, and moved any other id away.
+    pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
+        if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
+            // The others take over meanwhile.
+            self.halt(name, HANDOVER)?;
+        }
+        let listing = record.listing.clone();
+        let is_running = {
+            let mut replicas = lock(&self.replicas);
+            let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
+            // A promotion doesn't wait for the lock of changes.
+            replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
+            replica.replication.is_some()
+        };
+        self.save_record(name);
+        if is_running {
+            return Ok(());
+        }
+        self.halt(name, Duration::ZERO)?;
+        let alive = Arc::new(());
+        let thread = Arc::downgrade(&alive);
+        match self.start_replication(name, &listing, alive) {
+            Ok(replication) => {
+                let mut replicas = lock(&self.replicas);
+                // Under the lock, so that a server which stops finds it, or it ends here.
+                self.ensure_running()?;
+                if let Some(replica) = replicas.get_mut(name) {
+                    (replica.replication, replica.thread) = (Some(replication), thread);
+                }
+            }
+            // Other servers may be able to run it, and this one tries again.
+            Err(problems) => self.pipelines.fail(name, problems),
+        }
+        Ok(())
+    }
+
+    fn start_replication(
+        &self,
+        name: &str,
+        listing: &Listing,
+        alive: Arc<()>,
+    ) -> Result<Replication, Vec<Problem>> {
+        let document = Document::parse("", listing.definition.as_bytes());
+        let definition: Definition =
+            document.and_then(|document| document.get()).map_err(|error| error.problems)?;
+        if definition.name != name {
+            let text =
+                format!("the list in NATS has the definition of `{}` under this name", definition.name);
+            return Err(vec![Problem::new(text).help("delete the pipeline")]);
+        }
+        let options = self.pipelines.prepare(&definition)?;
+        let directory = self.pipelines.stream_directory(name);
+        let consistency = match definition.consistency {
+            Some(Consistency::Async) => replication::Consistency::Async,
+            _ => replication::Consistency::Quorum,
+        };
+        let pipelines = Arc::clone(&self.pipelines);
+        let program = Program { pipelines, definition, problem: None, _alive: alive };
+        Replication::start(&self.nats, (name, listing.id), &directory, options, consistency, program)
+            .map_err(|error| vec![Problem::new(error.to_string())])
+    }
+
+    /// Stops replicating a pipeline, and waits until nothing uses its directory. A leader has `limit` to hand
+    /// over.
+    pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
+        let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
+        let Some((replication, thread)) = taken else { return Ok(()) };
+        let deadline = Instant::now() + limit + HANDOVER;
+        // Whether it has handed over doesn't matter here, only that it ends.
+        let _ = replication.map(|replication| replication.stop(limit));
+        while thread.strong_count() > 0 {
+            if Instant::now() >= deadline {
+                return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+            }
+            thread::sleep(POLL);
+        }
+        Ok(())
+    }
+
+    /// Deletes the pipeline with this id. Nothing else removes a replica. The caller has locked changes.
+    pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
+        self.nats.put_tombstone(name, id)?;
+        lock(&self.tombstones).add([(name.to_owned(), id)]);
+        if self.record(name).is_some_and(|own| own.listing.id == id) {
+            self.halt(name, Duration::ZERO)?;
+            self.pipelines.remove(name)?;
+            self.forget(name);
+            log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
+        }
+        // A server of an earlier release creates the log again until it hears of the deletion.
+        lock(&self.state).unused_logs.insert((name.to_owned(), id));
+        Ok(())
+    }
+
+    fn move_aside(&self, name: &str) -> Result<(), Refusal> {
+        self.halt(name, Duration::ZERO)?;
+        let directory = self.pipelines.directory().join(name);
+        if directory.exists() {
+            let moved = replication::move_aside(&directory).map_err(|error| {
+                Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
+            })?;
+            log(format_args!(
+                "pipeline `{name}`: the list in NATS has another pipeline under this name, or a deletion \
+                 that may be another one's; the replica is now in {}",
+                moved.display()
+            ));
+        }
+        self.pipelines.forget(name);
+        self.forget(name);
+        Ok(())
+    }
+
+    pub(super) fn forget(&self, name: &str) {
+        let mut replicas = lock(&self.replicas);
+        replicas.remove(name);
+        // Under the lock, as is every registration.
+        self.membership.unregister(name);
+    }
+
+    /// Removes the logs that no pipeline got, or has any longer. Each would keep its room in NATS.
+    pub(super) fn remove_unused_logs(&self) -> Result<(), Refusal> {
+        let unused = lock(&self.state).unused_logs.clone();
+        for (name, id) in unused {
+            let _one_at_a_time = self.pipelines.lock_changes();
+            // A declaration without a response may have arrived.
+            let list = self.nats.list(Some(&name))?;
+            if list.slots.get(&name).and_then(Slot::listing).is_none_or(|listed| listed.id != id) {
+                self.nats.remove_log(&name, id)?;
+            }
+            lock(&self.state).unused_logs.remove(&(name, id));
+        }
+        Ok(())
+    }
+
+    /// Declares the pipelines of the configuration that the cluster doesn't have.
+    pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
+        let (wanted, mut result) = (std::mem::take(&mut lock(&self.state).wanted), Ok(()));
+        for definition in wanted {
+            let name = &definition.name;
+            let _one_at_a_time = self.pipelines.lock_changes();
+            if self.has_local(name) {
+                log(format_args!("pipeline `{name}` stays local: `disruptor pipeline apply` changes that"));
+            } else if let Err(refusal) = self.declare(&definition) {
+                let text = format!("pipeline `{name}`: {}", describe(&refusal.problems()));
+                result = result.and(Err(Refusal::Later(Problem::new(text))));
+                lock(&self.state).wanted.push(definition);
+            }
+        }
+        result
+    }
+}

@@ -1,0 +1,202 @@
+//! Creating, changing and deleting replicated pipelines.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_cluster::replication::{REPLICATE, Role, Status};
+use disruptor_cluster::{Content, Error, Listing, Slot};
+
+use super::disk::{Record, unmark};
+use super::{Cluster, POLL, describe};
+use crate::app::lock;
+use crate::pipeline::{Definition, Pipeline, Problem};
+use crate::pipelines::{Created, Hosted, Refusal};
+
+/// The time in which a new pipeline has a leader.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        let problem = Problem::new(error.to_string());
+        // The request is right also if NATS refuses the login: it works once the operator has acted.
+        if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
+    }
+}
+
+impl Cluster {
+    /// Creates a pipeline on all servers.
+    pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
+        let name = &definition.name;
+        Pipeline::check(definition, &self.pipelines.kinds())?;
+        // Before the lock, so that requests don't wait for NATS one after another.
+        self.nats.wait_for_connection("create the pipeline")?;
+        let one_at_a_time = self.pipelines.lock_changes();
+        if self.has_local(name) {
+            let problem =
+                Problem::new(format!("this server has a local pipeline `{name}` that can't be opened"));
+            let refusal = Refusal::Conflict(problem.help("choose another name, or delete it"));
+            return self.pipelines.get(name).map(Created::Other).ok_or(refusal);
+        }
+        let (listing, is_new) = self.declare(definition)?;
+        drop(one_at_a_time);
+        let hosted = self.wait_for_leader(name)?;
+        Ok(match listing.definition == stored(definition)? {
+            true if is_new => Created::New(hosted),
+            true => Created::Known(hosted),
+            false => Created::Other(hosted),
+        })
+    }
+
+    /// Declares a pipeline unless one has the name. Returns the one that has it then, and whether it is new.
+    /// The caller has locked changes.
+    pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
+        let (name, new) = (&definition.name, Listing::new(&stored(definition)?));
+        loop {
+            // This restores the pipeline if this server has it and NATS has lost it.
+            let slot = self.settle(name)?;
+            if let Some(known) = slot.listing() {
+                return Ok((known.clone(), known.id == new.id));
+            }
+            self.ensure_unused(name, &slot)?;
+            // The log comes first: without room for it, nothing is declared.
+            let created = self.nats.create_log(name, new.id);
+            let declared = created.and_then(|()| self.nats.put_listing(name, &new, &slot));
+            if !matches!(declared, Ok(true)) {
+                lock(&self.state).unused_logs.insert((name.clone(), new.id));
+            }
+            declared?;
+        }
+    }
+
+    /// Refuses a name that isn't in the list while a server has a replica with it, and is about to restore it.
+    fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
+        let members = self.membership.members();
+        let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
+        let holder = match other.filter(|_| slot.content == Content::Vacant) {
+            _ if self.has(name) => self.node(),
+            Some(member) => &member.name,
+            None => return Ok(()),
+        };
+        let text = format!("`{holder}` has a pipeline `{name}` that the list in NATS doesn't have now");
+        let help = "try again when that server has restored it; one of an earlier release needs an upgrade";
+        Err(Refusal::Later(Problem::new(text).help(help)))
+    }
+
+    /// Gives a pipeline another definition on all servers. If it is local, its stages get `limit` to finish
+    /// their present event.
+    pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
+        let (name, text) = (&definition.name, stored(definition)?);
+        Pipeline::check(definition, &self.pipelines.kinds())?;
+        self.nats.wait_for_connection("change the pipeline")?;
+        let one_at_a_time = self.pipelines.lock_changes();
+        if self.has_local(name) {
+            self.convert(name, &text, limit)?;
+        } else {
+            loop {
+                let slot = self.settle(name)?;
+                let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
+                if known.definition == text || self.nats.put_listing(name, &known.changed_to(&text), &slot)? {
+                    break;
+                }
+            }
+        }
+        self.settle(name)?;
+        drop(one_at_a_time);
+        self.wait_for_leader(name)
+    }
+
+    /// Replicates a local pipeline with its events. If that fails, it is local again.
+    fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
+        let slot = self.settle(name)?;
+        let taken = || {
+            let help = "delete that one through a server that has it, and ask again";
+            let problem = Problem::new(format!("the cluster already has a replicated pipeline `{name}`"));
+            Refusal::Conflict(problem.help(help))
+        };
+        if slot.listing().is_some() {
+            return Err(taken());
+        }
+        self.ensure_unused(name, &slot)?;
+        let local = self.pipelines.get(name).ok_or_else(Refusal::deleted_meanwhile)?;
+        let (old, mut listing) = (local.pipeline.definition().clone(), Listing::new(text));
+        listing.has_events = local.pipeline.stream().committed() > 0;
+        let give_up = |refusal| {
+            lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));
+            refusal
+        };
+        self.nats.create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
+        self.pipelines.close_local(local, limit).map_err(give_up)?;
+        let refusal = match self.lead_alone(name, &listing) {
+            // Without a response it may be declared, so there is no way back: the next round completes it.
+            Ok(()) if self.nats.put_listing(name, &listing, &slot)? => return Ok(()),
+            Ok(()) => taken(),
+            Err(refusal) => refusal,
+        };
+        self.halt(name, Duration::ZERO)?;
+        let directory = self.pipelines.directory().join(name);
+        unmark(&directory).map_err(|error| failed(&directory, &error))?;
+        self.forget(name);
+        // Clients get the reason if this fails.
+        if let Ok(local) = self.pipelines.reopen_local(&old) {
+            // Retention would wait for it. It doesn't exist if the replication never began.
+            let _ = local.pipeline.stream().remove_consumer(REPLICATE);
+        }
+        Err(give_up(refusal))
+    }
+
+    /// Makes the events of a local pipeline, which is closed, the history of one that isn't declared yet.
+    fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
+        let directory = self.pipelines.directory().join(name);
+        let record = Record { is_converting: true, ..Record::new(listing.clone()) };
+        // Earlier releases could leave another pipeline's id in a local one. With the record on the disk, a
+        // server that crashes now goes on after its restart.
+        unmark(&directory).and_then(|()| record.write(&directory)).map_err(|it| failed(&directory, &it))?;
+        self.follow(name, record)?;
+        let led = self.wait_for(name, |status| status.role == Role::Leader);
+        led.map(drop).map_err(|reason| Refusal::Later(Problem::new(format!("it stays local: {reason}"))))
+    }
+
+    /// Deletes a pipeline on all servers. Returns false if there is none.
+    pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+        self.nats.wait_for_connection("delete the pipeline")?;
+        let _one_at_a_time = self.pipelines.lock_changes();
+        // The pipeline that the caller can have seen here, not one that gets its name meanwhile.
+        let Some(own) = self.record(name) else { return Ok(false) };
+        // A write to a NATS that doesn't answer could have effect after the request has failed.
+        self.ensure_running()?;
+        self.nats.list(Some(name))?;
+        self.erase(name, own.listing.id).map(|()| true)
+    }
+
+    fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+        self.wait_for(name, |status| status.leader.is_some()).map_err(|reason| {
+            let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
+            Refusal::Later(problem.help("repeat the request to see whether it works"))
+        })
+    }
+
+    /// Waits until a pipeline is here, and its status satisfies `check`. The error says what is missing.
+    fn wait_for(&self, name: &str, check: impl Fn(&Status) -> bool) -> Result<Arc<Hosted>, String> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let status = self.status(name).unwrap_or_default();
+            if let Some(hosted) = self.pipelines.get(name).filter(|_| check(&status)) {
+                return Ok(hosted);
+            }
+            if Instant::now() >= deadline {
+                let failure = || self.pipelines.failure(name).map(|problems| describe(&problems));
+                return Err(status.problem.or_else(failure).unwrap_or("no server leads it yet".to_owned()));
+            }
+            thread::sleep(POLL);
+        }
+    }
+}
+
+fn stored(definition: &Definition) -> Result<String, Refusal> {
+    definition.to_stored().map_err(|error| vec![Problem::new(error.to_string())].into())
+}
+
+fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {
+    Refusal::Failed(Problem::new(format!("cannot write to {}: {error}", directory.display())))
+}

@@ -1,0 +1,144 @@
+//! Decides what a server does when the list in NATS and its own disk differ. Either can be the older one.
+
+use disruptor_cluster::{Content, Listing};
+
+use super::disk::Record;
+
+/// What is known about one name.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    /// This server's replica.
+    pub(super) own: Option<&'a Record>,
+    /// What the list says, when NATS wrote that, and whether an earlier release did.
+    pub(super) listed: &'a Content,
+    pub(super) written_micros: u64,
+    pub(super) is_legacy: bool,
+    /// When NATS created the list.
+    pub(super) created_micros: u64,
+    /// Whether an id has a tombstone.
+    pub(super) is_deleted: &'a dyn Fn(u64) -> bool,
+}
+
+/// The next thing to do about a name.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Nothing,
+    /// Replicate this pipeline.
+    Follow(Listing),
+    /// Write this into the list.
+    Restore(Listing),
+    /// Delete the pipeline with this id, here and in the list: somebody has deleted it before.
+    Delete(u64),
+    /// Give up the name, and keep the files.
+    MoveAside,
+}
+
+impl Facts<'_> {
+    pub(super) fn step(&self) -> Step {
+        let Some(own) = self.own else {
+            return match self.listed {
+                Content::Declared(listed) if (self.is_deleted)(listed.id) => Step::Delete(listed.id),
+                Content::Declared(listed) => Step::Follow(listed.clone()),
+                _ => Step::Nothing,
+            };
+        };
+        let restore = || Step::Restore(own.listing.clone());
+        match self.listed {
+            _ if (self.is_deleted)(own.listing.id) => Step::Delete(own.listing.id),
+            Content::Declared(listed) if listed.id == own.listing.id => {
+                let is_newer = own.listing.changed_micros > listed.changed_micros;
+                let mut merged = if is_newer { own.listing.clone() } else { listed.clone() };
+                merged.has_events = own.listing.has_events || listed.has_events;
+                if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
+            }
+            Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
+            // Earlier releases don't tell of their events, and erase a replica whose id leaves the list.
+            Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
+                restore()
+            }
+            Content::Declared(_) => Step::MoveAside,
+            // An earlier release has deleted some pipeline of this name. Only the order can tell which.
+            Content::Deleted(None) => match own.seen_micros {
+                0 if self.written_micros < own.listing.changed_micros => restore(),
+                seen if self.written_micros < seen => restore(),
+                seen if seen > 0 && seen >= self.created_micros => Step::Delete(own.listing.id),
+                _ => Step::MoveAside,
+            },
+            _ => restore(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELETED: u64 = 9;
+
+    fn listing(id: u64, changed_micros: u64, has_events: bool) -> Listing {
+        let mut listing = Listing::of_replica(id, &format!("definition {changed_micros}"));
+        (listing.changed_micros, listing.has_events) = (changed_micros, has_events);
+        listing
+    }
+
+    fn facts<'a>(own: Option<&'a Record>, listed: &'a Content) -> Facts<'a> {
+        let is_deleted = &|id| id == DELETED;
+        Facts { own, listed, written_micros: 50, is_legacy: false, created_micros: 10, is_deleted }
+    }
+
+    fn step(own: &Listing, listed: Content) -> Step {
+        facts(Some(&Record::new(own.clone())), &listed).step()
+    }
+
+    #[test]
+    fn what_the_list_has_lost_is_restored() {
+        let own = listing(1, 20, true);
+        for listed in [
+            Content::Vacant,
+            Content::Deleted(Some(DELETED)),
+            Content::Declared(listing(DELETED, 30, true)),
+            Content::Declared(listing(1, 19, true)),
+            Content::Declared(listing(2, 30, false)),
+        ] {
+            assert_eq!(step(&own, listed.clone()), Step::Restore(own.clone()), "{listed:?}");
+        }
+    }
+
+    #[test]
+    fn the_newest_definition_holds_and_events_are_never_forgotten() {
+        let (own, newer) = (listing(1, 20, true), listing(1, 21, true));
+        assert_eq!(step(&own, Content::Declared(newer.clone())), Step::Follow(newer.clone()));
+        assert_eq!(step(&own, Content::Declared(listing(1, 21, false))), Step::Restore(newer));
+    }
+
+    #[test]
+    fn a_replica_gives_way_to_another_pipeline_that_may_have_events() {
+        let other = |has_events| Content::Declared(listing(2, 30, has_events));
+        assert_eq!(step(&listing(1, 20, true), other(true)), Step::MoveAside);
+        assert_eq!(step(&listing(1, 20, false), other(false)), Step::MoveAside);
+        let (own, listed) = (Record::new(listing(1, 20, true)), other(false));
+        assert_eq!(Facts { is_legacy: true, ..facts(Some(&own), &listed) }.step(), Step::MoveAside);
+    }
+
+    #[test]
+    fn a_tombstone_holds_against_every_replica_and_list() {
+        let deleted = listing(DELETED, 20, true);
+        for listed in [Content::Vacant, Content::Declared(listing(2, 30, false))] {
+            assert_eq!(step(&deleted, listed), Step::Delete(DELETED));
+        }
+        assert_eq!(facts(None, &Content::Declared(deleted)).step(), Step::Delete(DELETED));
+    }
+
+    #[test]
+    fn a_marker_without_an_id_deletes_only_what_it_follows_in_the_same_list() {
+        let step = |changed_micros, seen_micros| {
+            let own = Record { seen_micros, ..Record::new(listing(1, changed_micros, true)) };
+            facts(Some(&own), &Content::Deleted(None)).step()
+        };
+        assert_eq!(step(20, 20), Step::Delete(1));
+        assert_eq!(step(5, 5), Step::MoveAside, "it was in a list that is lost");
+        assert_eq!(step(0, 0), Step::MoveAside, "an earlier release has left this replica");
+        assert_eq!(step(60, 60), Step::Restore(listing(1, 60, true)), "the list was rolled back");
+        assert_eq!(step(60, 0), Step::Restore(listing(1, 60, true)), "it is newer than the marker");
+    }
+}
