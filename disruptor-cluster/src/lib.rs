@@ -13,6 +13,7 @@ mod list;
 pub mod membership;
 mod provision;
 pub mod replication;
+mod requests;
 mod settings;
 
 pub use access::{Access, hide_login};

@@ -31,9 +31,9 @@ const LABELS = {
   backlog: "is late",
   input: "has a problem",
   stopped: "stages are stopped",
-  replication: "isn't replicated",
+  replication: "replication has a problem",
   server_down: "servers are down",
-  cluster: "cluster can't be reached",
+  cluster: "cluster has a problem",
   dead_letters: "events failed",
 };
 
@@ -46,8 +46,14 @@ export function label(alert) {
   return alert.stage ? `${alert.stage} ${what}` : what;
 }
 
-/** @param {Alert} alert */
-const key = ({ kind, pipeline, stage }) => `${kind}/${pipeline ?? ""}/${stage ?? ""}`;
+/**
+ * Returns what tells an alert from the others. A pipeline or the cluster can have several warnings at a time.
+ * @param {Alert} alert
+ */
+function key({ level, kind, pipeline, stage, text }) {
+  const isOneOfSeveral = level === "warning" && (kind === "replication" || kind === "cluster");
+  return `${kind}/${pipeline ?? ""}/${stage ?? ""}/${isOneOfSeveral ? text : ""}`;
+}
 
 /**
  * @param {Alert} alert

@@ -78,7 +78,9 @@
  * @property {string | null} [url]
  * @property {"leader" | "standby"} role
  * @property {{node: string, role: "leader" | "standby", lag: number}[]} copies
+ * @property {string[]} voters
  * @property {string} [problem]
+ * @property {string} [warning]
  *
  * @typedef {{node: string, members: Member[], pipelines: Copy[]}} Cluster
  *

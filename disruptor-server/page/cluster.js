@@ -38,7 +38,7 @@ function memberRow({ name, url, state, since, leads, copies, lag, version }) {
 }
 
 /** @param {Copy} copy */
-function copyRow({ name, leader, url, role, copies, problem }) {
+function copyRow({ name, leader, url, role, copies, voters, problem, warning }) {
   const others = copies.filter((copy) => copy.role === "standby");
   const lead = make("button", { type: "button" }, "Lead it here");
   lead.hidden = role === "leader";
@@ -58,7 +58,8 @@ function copyRow({ name, leader, url, role, copies, problem }) {
       { class: "text" },
       others.map(({ node, lag }) => (lag > 0 ? `${node} (${count(lag)} events behind)` : node)).join(", "),
     ),
-    make("td", { class: "text critical" }, problem ?? ""),
+    make("td", { class: "text" }, voters.join(", ")),
+    make("td", { class: `text ${problem ? "critical" : "warning"}` }, problem ?? warning ?? ""),
     make("td", {}, lead),
   );
 }

@@ -86,7 +86,8 @@ async function refresh() {
     }
     const known = new Set(pipelines.map(({ name }) => name));
     const others = alerts.filter(
-      ({ kind, pipeline }) => kind === "unavailable" && !known.has(pipeline ?? ""),
+      ({ level, kind, pipeline }) =>
+        level === "critical" && ["unavailable", "replication"].includes(kind) && !known.has(pipeline ?? ""),
     );
     state = { pipelines: [...pipelines, ...others.map(unopened)], alerts, rates, cluster };
     show();

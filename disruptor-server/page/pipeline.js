@@ -128,7 +128,7 @@ function findWorst({ stages }, alerts) {
 }
 
 /**
- * Says that another server leads the pipeline: stages run there, and events are published there.
+ * Says that another server leads the pipeline: its stages run there.
  * @param {Copy | undefined} copy
  */
 function showCopy(copy) {
@@ -142,7 +142,7 @@ function showCopy(copy) {
     notice.replaceChildren(
       "This is a copy. ",
       link,
-      " leads the pipeline: publish and see its stages there.",
+      " leads the pipeline: see its stages there.",
     );
   }
 }
@@ -176,7 +176,7 @@ function update({ pipelines, alerts, rates, cluster }) {
   if (selected !== JOURNAL && !stages.includes(selected)) {
     select(findWorst(pipeline, own) ?? JOURNAL);
   }
-  toggle.hidden = pipeline.stages.length === 0 || pipeline.state === "unavailable" || copy !== undefined;
+  toggle.hidden = pipeline.stages.length === 0 || pipeline.state === "unavailable";
   setText(toggle, pipeline.state === "stopped" ? "Start the stages" : "Stop the stages");
   showAgain = () => showFigures(pipeline, own, rates);
   showAgain();

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Instant, SystemTime};
 
 use tokio::sync::watch;
 
-use crate::http::{Acceptor, Engines};
+use crate::http::{Acceptor, Connections, Engines};
+use crate::outages::{Detector, Outages};
 use crate::pipelines::Pipelines;
 use crate::settings::Settings;
 use crate::watch::Past;
@@ -20,6 +21,9 @@ pub(crate) struct App {
     /// The engines of the program that the server belongs to.
     pub(crate) engines: Engines,
     pub(crate) past: Past,
+    detector: Detector,
+    /// For requests that are forwarded to other servers.
+    pub(crate) connections: Connections,
     settings: RwLock<Arc<Settings>>,
     acceptor: RwLock<Acceptor>,
     /// Whether each request is logged.
@@ -52,6 +56,8 @@ impl App {
             pipelines,
             engines,
             past,
+            detector: Detector::default(),
+            connections: Connections::default(),
             acceptor: RwLock::new(acceptor),
             logs,
             settings: RwLock::new(Arc::new(settings)),
@@ -67,6 +73,11 @@ impl App {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Returns the pipelines that take no events.
+    pub(crate) fn outages(&self) -> Outages {
+        self.detector.look(&self.pipelines)
+    }
+
     pub(crate) fn acceptor(&self) -> Acceptor {
         self.acceptor.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -80,6 +91,7 @@ impl App {
     pub(crate) fn reload(&self, settings: Settings, acceptor: Acceptor) {
         *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = acceptor;
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
+        self.connections.reset();
     }
 
     /// Writes a line to the log, which is the standard error.
@@ -103,6 +115,16 @@ impl App {
         self.stops.send_replace(true);
     }
 
+    /// Whether a client has the address of a server of the cluster.
+    pub(crate) fn is_member(&self, client: &Client) -> bool {
+        let is_listed = || {
+            let Some(cluster) = self.pipelines.cluster() else { return false };
+            let address = client.address.to_canonical();
+            cluster.membership.members().iter().any(|member| member.address.ip().to_canonical() == address)
+        };
+        client.is_member.get().is_some() || is_listed() && *client.is_member.get_or_init(|| true)
+    }
+
     /// Returns what the connections from this address share.
     pub(crate) fn client(&self, address: IpAddr) -> Arc<Client> {
         let mut clients = lock(&self.clients);
@@ -124,11 +146,19 @@ pub(crate) struct Client {
     /// The second to which `requests` belongs.
     second: AtomicU32,
     requests: AtomicU32,
+    /// Set once the address is found among the members, whose list is too slow for each request.
+    is_member: OnceLock<bool>,
 }
 
 impl Client {
     fn new(address: IpAddr) -> Self {
-        Self { address, since: Instant::now(), second: AtomicU32::new(0), requests: AtomicU32::new(0) }
+        Self {
+            address,
+            since: Instant::now(),
+            second: AtomicU32::new(0),
+            requests: AtomicU32::new(0),
+            is_member: OnceLock::new(),
+        }
     }
 
     /// Counts a request. Returns false if there were too many in this second.

@@ -57,6 +57,11 @@ pub(crate) enum InletError {
     Busy,
     Refused(PublishError),
     Lost(CommitError),
+    /// Another server leads the pipeline, and hasn't confirmed them.
+    Remote {
+        reason: String,
+        is_lasting: bool,
+    },
 }
 
 impl fmt::Display for InletError {
@@ -65,6 +70,7 @@ impl fmt::Display for InletError {
             Self::Busy => f.write_str("another client is publishing, and the pipeline has a single producer"),
             Self::Refused(error) => error.fmt(f),
             Self::Lost(error) => error.fmt(f),
+            Self::Remote { reason, .. } => f.write_str(reason),
         }
     }
 }
@@ -76,7 +82,7 @@ impl InletError {
             self,
             Self::Refused(
                 PublishError::TooLarge { .. } | PublishError::Field { .. } | PublishError::Encode { .. }
-            )
+            ) | Self::Remote { is_lasting: true, .. }
         )
     }
 }

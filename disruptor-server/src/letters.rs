@@ -1,18 +1,28 @@
 //! Which dead letters somebody has dealt with: sent again, or dismissed.
 //!
-//! The dead letters themselves stay where they are. A file beside them has a line for each that is settled:
-//! its number, and the sequence that its event got when it was sent again, or `-`.
+//! The dead letters themselves stay where they are. Notes of the stream, which standbys get too, have a line
+//! for each that is settled: its stage, its event's sequence, and the sequence that the event got when it was
+//! sent again, or `-`. They don't use the letter's number, which may differ between servers.
+//!
+//! Earlier versions wrote the file `settled` beside the stream, with that number in place of stage and event.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::path::PathBuf;
+use std::fmt::Write;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
-use disruptor_engine::{DeadLetters, Error, Sequence, Stream};
+use disruptor_engine::{DeadLetter, DeadLetters, Error, Sequence, Stream};
 
 use crate::alerts::OpenLetters;
 use crate::app::lock;
+
+/// The number of notes among which the lines are divided, by their event. Each change writes a whole note.
+const NOTES: usize = 64;
+
+/// File systems round the time of a change down by at most this.
+const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
 
 /// What was done about a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,26 +33,134 @@ pub(crate) enum Settlement {
     Dismissed,
 }
 
+impl Settlement {
+    fn parse(text: &str) -> Option<Self> {
+        if text == "-" { Some(Self::Dismissed) } else { text.parse().ok().map(Self::Sent) }
+    }
+}
+
 /// The settled letters of a pipeline.
 #[derive(Debug)]
 pub(crate) struct Settled {
-    path: PathBuf,
+    stream: Stream,
     known: Mutex<Option<Known>>,
 }
 
+/// Values by stage and event.
+type ByEvent<T> = BTreeMap<String, BTreeMap<Sequence, T>>;
+
+/// What was done about the letters, as far as it has been read.
 #[derive(Debug, Default)]
-struct Known {
-    letters: BTreeMap<Sequence, Settlement>,
-    /// The oldest letter that isn't settled.
-    first_open: Sequence,
+pub(crate) struct Known {
+    notes: Vec<Note>,
+    /// The numbers of the letters that aren't settled.
+    open: ByEvent<Sequence>,
+    /// The number of the first letter that hasn't been looked at.
+    next: Sequence,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Note {
+    /// What the stream had when it was last read.
+    stored: Vec<u8>,
+    letters: ByEvent<Settlement>,
+    /// Whether it may have letters from the file of an earlier version that the stream lacks.
+    has_unsaved: bool,
+}
+
+fn note_index(event: Sequence) -> usize {
+    event.unsigned_abs() as usize % NOTES
+}
+
+fn note_name(index: usize) -> String {
+    format!("settled-{index}")
+}
+
+impl Note {
+    fn save(&mut self, stream: &Stream, index: usize) -> io::Result<()> {
+        let mut text = String::new();
+        for (stage, events) in &self.letters {
+            for (event, settlement) in events {
+                let _ = match settlement {
+                    Settlement::Sent(sequence) => writeln!(text, "{stage} {event} {sequence}"),
+                    Settlement::Dismissed => writeln!(text, "{stage} {event} -"),
+                };
+            }
+        }
+        stream.save_note(&note_name(index), text.as_bytes()).map_err(io::Error::other)?;
+        (self.stored, self.has_unsaved) = (text.into_bytes(), false);
+        Ok(())
+    }
 }
 
 impl Known {
-    fn add(&mut self, number: Sequence, settlement: Settlement) {
-        self.letters.insert(number, settlement);
-        while self.letters.contains_key(&self.first_open) {
-            self.first_open += 1;
+    /// Begins with what the file of an earlier version says.
+    fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
+        let mut known = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
+        let mut file = match std::fs::File::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known),
+            file => file?,
+        };
+        let (mut text, changed) = (String::new(), file.metadata()?.modified()? + FILE_TIME_PRECISION);
+        file.read_to_string(&mut text)?;
+        // A crash may have cut off a line. Its letter is open, and sending it again publishes nothing new.
+        let line = |line: &str| {
+            let (number, settlement) = line.strip_suffix('\n')?.split_once(' ')?;
+            Some((number.parse().ok()?, Settlement::parse(settlement)?))
+        };
+        let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(line).collect();
+        let add = |letter: &DeadLetter<'_>| {
+            // A later letter belongs to a replica that has replaced the one which the file is about.
+            if let Some(settlement) = by_number.get(&letter.number).filter(|_| letter.time <= changed) {
+                known.add(letter.consumer, letter.event.sequence, *settlement);
+                known.notes[note_index(letter.event.sequence)].has_unsaved = true;
+            }
+        };
+        letters.read(0, add).map_err(io::Error::other)?;
+        Ok(known)
+    }
+
+    /// Returns what was done about a letter, if anything.
+    pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        let event = letter.event.sequence;
+        self.notes[note_index(event)].letters.get(letter.consumer)?.get(&event).copied()
+    }
+
+    fn add(&mut self, stage: &str, event: Sequence, settlement: Settlement) {
+        let events = self.notes[note_index(event)].letters.entry(stage.to_owned()).or_default();
+        // A letter that was dismissed can still be sent, but not the other way round.
+        if !matches!(events.get(&event), Some(Settlement::Sent(_))) {
+            events.insert(event, settlement);
         }
+        if let Some(open) = self.open.get_mut(stage) {
+            open.remove(&event);
+        }
+    }
+
+    /// Adds the notes and letters that are new. On a standby, they come from the leader.
+    fn refresh(&mut self, stream: &Stream, letters: &DeadLetters) -> io::Result<()> {
+        for index in 0..NOTES {
+            let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
+            if stored == self.notes[index].stored {
+                continue;
+            }
+            for line in String::from_utf8_lossy(&stored).lines() {
+                if let [stage, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
+                    && let (Ok(event), Some(settlement)) = (event.parse(), Settlement::parse(settlement))
+                {
+                    self.add(stage, event, settlement);
+                }
+            }
+            self.notes[index].stored = stored;
+        }
+        let read = letters.read(self.next, |letter| {
+            self.next = letter.number + 1;
+            if self.find(letter).is_none() {
+                let open = self.open.entry(letter.consumer.to_owned()).or_default();
+                open.insert(letter.event.sequence, letter.number);
+            }
+        });
+        read.map_err(io::Error::other)
     }
 }
 
@@ -55,68 +173,60 @@ pub(crate) fn dead_letters(stream: &Stream) -> Result<Option<DeadLetters>, Error
 
 impl Settled {
     pub(crate) fn new(stream: &Stream) -> Self {
-        Self { path: stream.directory().with_file_name("settled"), known: Mutex::default() }
+        Self { stream: stream.clone(), known: Mutex::default() }
     }
 
-    /// Reads the file the first time.
-    fn known(&self) -> io::Result<MutexGuard<'_, Option<Known>>> {
-        let mut known = lock(&self.known);
-        if known.is_none() {
-            let text = match std::fs::read_to_string(&self.path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-                read => read?,
-            };
-            let end = text.rfind('\n').map_or(0, |end| end + 1);
-            if end < text.len() {
-                // A crash has cut off a line. Its letter is open, and sending it again publishes nothing new.
-                OpenOptions::new().write(true).open(&self.path)?.set_len(end as u64)?;
+    fn current(&self, letters: &DeadLetters) -> io::Result<MutexGuard<'_, Option<Known>>> {
+        let mut guard = lock(&self.known);
+        let known = match &mut *guard {
+            Some(known) => known,
+            none => {
+                none.insert(Known::from_file(&self.stream.directory().with_file_name("settled"), letters)?)
             }
-            let read = known.insert(Known::default());
-            for (number, sequence) in text[..end].lines().filter_map(|line| line.split_once(' ')) {
-                let settlement = match sequence {
-                    "-" => Some(Settlement::Dismissed),
-                    _ => sequence.parse().ok().map(Settlement::Sent),
-                };
-                if let (Ok(number), Some(settlement)) = (number.parse(), settlement) {
-                    read.add(number, settlement);
-                }
-            }
-        }
-        Ok(known)
-    }
-
-    /// Returns what was done about a letter, if anything.
-    pub(crate) fn find(&self, number: Sequence) -> io::Result<Option<Settlement>> {
-        Ok(self.known()?.as_ref().and_then(|known| known.letters.get(&number).copied()))
-    }
-
-    /// Notes what was done about a letter.
-    pub(crate) fn settle(&self, number: Sequence, settlement: Settlement) -> io::Result<()> {
-        let mut known = self.known()?;
-        let known = known.get_or_insert_default();
-        if known.letters.get(&number) == Some(&settlement) {
-            return Ok(());
-        }
-        let mut file: File = OpenOptions::new().create(true).append(true).open(&self.path)?;
-        let line = match settlement {
-            Settlement::Sent(sequence) => format!("{number} {sequence}\n"),
-            Settlement::Dismissed => format!("{number} -\n"),
         };
-        file.write_all(line.as_bytes())?;
-        known.add(number, settlement);
-        Ok(())
+        known.refresh(&self.stream, letters)?;
+        Ok(guard)
+    }
+
+    /// Calls `read` with what is settled now.
+    pub(crate) fn read<T>(&self, letters: &DeadLetters, read: impl FnOnce(&Known) -> T) -> io::Result<T> {
+        Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
+    }
+
+    /// Notes what was done about the letter of this stage and event.
+    pub(crate) fn settle(
+        &self,
+        letters: &DeadLetters,
+        (stage, event): (&str, Sequence),
+        settlement: Settlement,
+    ) -> io::Result<()> {
+        let mut guard = self.current(letters)?;
+        let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
+        known.add(stage, event, settlement);
+        // After an error, only what is stored counts.
+        known.notes[index].save(&self.stream, index).inspect_err(|_| *guard = None)
+    }
+
+    /// Copies what the file of an earlier version says into the notes, which only a leader can do.
+    pub(crate) fn share_file(&self) -> io::Result<()> {
+        let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
+        let mut known = self.current(&letters)?;
+        let notes = known.iter_mut().flat_map(|known| &mut known.notes).enumerate();
+        notes
+            .filter(|(_, note)| note.has_unsaved)
+            .try_for_each(|(index, note)| note.save(&self.stream, index))
     }
 
     /// Returns the letters that nobody has dealt with, or `None` if there are none or they can't be read.
-    pub(crate) fn open_letters(&self, stream: &Stream) -> Option<OpenLetters> {
-        let letters = dead_letters(stream).ok()??;
-        let (count, oldest, newest) = {
-            let known = self.known().ok()?;
-            let known = known.as_ref()?;
-            let count = letters.len().checked_sub(known.letters.len()).filter(|count| *count > 0)?;
-            let mut numbers = (0..letters.len() as Sequence).rev();
-            (count as u64, known.first_open, numbers.find(|number| !known.letters.contains_key(number))?)
+    pub(crate) fn open_letters(&self) -> Option<OpenLetters> {
+        let letters = dead_letters(&self.stream).ok()??;
+        let open = |known: &Known| {
+            let stages = || known.open.values();
+            let oldest = stages().filter_map(|open| open.values().next()).min()?;
+            let newest = stages().filter_map(|open| open.values().next_back()).max()?;
+            Some((stages().map(|open| open.len() as u64).sum(), *oldest, *newest))
         };
+        let (count, oldest, newest) = self.read(&letters, open).ok()??;
         let since = letters.get(oldest, |letter| letter.time).ok()??;
         let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
         Some(OpenLetters { count, since, last: last.ok()?? })
@@ -125,22 +235,58 @@ impl Settled {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use disruptor_engine::Start;
+
     use super::*;
 
+    /// Returns a stream in which `notify` has given up on the events 1 to 4: the letters 0 to 3.
+    fn stream_with_letters(directory: &Path) -> (Stream, DeadLetters) {
+        let stream = Stream::open(directory.join("stream")).expect("opened");
+        let mut consumer = stream.named("notify", Start::First).expect("a consumer");
+        for event in 0..5 {
+            stream.publisher().publish("{}").expect("published").wait().expect("committed");
+            consumer.next().expect("an event");
+            if event > 0 {
+                consumer.give_up("no").expect("a letter");
+            }
+        }
+        let letters = stream.dead_letters().expect("opened");
+        (stream, letters)
+    }
+
+    fn all(settled: &Settled, letters: &DeadLetters) -> [Option<Settlement>; 4] {
+        let find = |known: &Known, number| letters.get(number, |letter| known.find(letter)).expect("read")?;
+        settled.read(letters, |known| [0, 1, 2, 3].map(|number| find(known, number))).expect("read")
+    }
+
     #[test]
-    fn settled_letters_stay_settled_after_a_restart_and_a_cut_line_means_an_open_one() {
+    fn the_file_of_an_earlier_version_counts_without_its_cut_line_and_gets_into_the_notes() {
         let scratch = tempfile::tempdir().expect("a directory");
-        let open = || Settled { path: scratch.path().join("settled"), known: Mutex::default() };
-        let settled = open();
-        settled.settle(0, Settlement::Sent(41)).expect("written");
-        settled.settle(2, Settlement::Dismissed).expect("written");
-        let mut file = OpenOptions::new().append(true).open(&settled.path).expect("opened");
-        file.write_all(b"1 4").expect("written");
-        let settled = open();
-        assert_eq!(settled.find(1).expect("read"), None);
-        settled.settle(3, Settlement::Sent(42)).expect("written");
-        let found = [0, 1, 2, 3].map(|number| open().find(number).expect("read"));
-        let sent = |sequence| Some(Settlement::Sent(sequence));
-        assert_eq!(found, [sent(41), None, Some(Settlement::Dismissed), sent(42)]);
+        let (stream, letters) = stream_with_letters(scratch.path());
+        let file = scratch.path().join("settled");
+        std::fs::write(&file, "0 41\n2 -\n1 4").expect("written");
+        let settled = Settled::new(&stream);
+        settled.settle(&letters, ("notify", 4), Settlement::Sent(42)).expect("saved");
+        settled.settle(&letters, ("notify", 4), Settlement::Dismissed).expect("saved");
+        let expected =
+            [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
+        assert_eq!(all(&settled, &letters), expected);
+        assert_eq!(settled.open_letters().map(|open| open.count), Some(1));
+        settled.share_file().expect("saved");
+        std::fs::remove_file(file).expect("removed");
+        assert_eq!(all(&Settled::new(&stream), &letters), expected);
+    }
+
+    #[test]
+    fn a_file_that_is_older_than_the_letters_settles_none() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (stream, letters) = stream_with_letters(scratch.path());
+        let path = scratch.path().join("settled");
+        std::fs::write(&path, "0 41\n").expect("written");
+        let file = std::fs::File::options().write(true).open(path).expect("opened");
+        file.set_modified(UNIX_EPOCH).expect("changed");
+        assert_eq!(all(&Settled::new(&stream), &letters), [None; 4]);
     }
 }

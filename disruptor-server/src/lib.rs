@@ -27,6 +27,7 @@ mod input;
 mod letters;
 mod lines;
 mod local;
+mod outages;
 pub mod pipeline;
 mod pipelines;
 mod server;

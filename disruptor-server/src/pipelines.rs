@@ -256,7 +256,7 @@ impl Pipelines {
     pub(crate) fn close_local(&self, known: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
         let busy = known.pipeline.stop(limit);
         if !busy.is_empty() {
-            known.pipeline.start();
+            known.pipeline.resume();
             let text = format!("these stages are still handling an event: {}", busy.join(", "));
             let help = "try again, or delete the pipeline if a stage is stuck";
             return Err(Refusal::Later(Problem::new(text).help(help)));

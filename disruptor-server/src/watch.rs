@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
@@ -14,7 +14,7 @@ use crate::alerts::{Alert, Alerts, Observed, Space};
 use crate::app::{App, lock};
 use crate::cluster::Cluster;
 use crate::history::History;
-use crate::pipeline::{Problem, StageDefinition};
+use crate::pipeline::StageDefinition;
 use crate::pipelines::Pipelines;
 
 /// The file with the history, in the directory of the server's data. No pipeline can have this name.
@@ -22,6 +22,9 @@ const FILE: &str = "history.json";
 
 /// The number of looks after which the history is saved: five minutes.
 const SAVE: u32 = 30;
+
+/// How often a server of a cluster looks for outages, so that it knows when each began.
+const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the server knows about the past.
 #[derive(Debug)]
@@ -53,18 +56,17 @@ impl Past {
     }
 
     /// Returns what is wrong, the worst first. This reads from the disk.
-    pub(crate) fn alerts(&self, pipelines: &Pipelines) -> Vec<Alert> {
-        let mut observed = Observed::default();
-        let copies = pipelines.cluster().map(|cluster| look_at_cluster(&cluster, &mut observed));
-        for hosted in pipelines.list() {
-            let status = hosted.pipeline.status();
-            // Dead letters stay with the server that has led.
-            if let Some(letters) = hosted.settled.open_letters(hosted.pipeline.stream()) {
+    pub(crate) fn alerts(&self, app: &App) -> Vec<Alert> {
+        let mut observed = Observed { outages: app.outages(), ..Observed::default() };
+        let standbys = app.pipelines.cluster().map(|cluster| look_at_cluster(&cluster, &mut observed));
+        for hosted in app.pipelines.list() {
+            let mut status = hosted.pipeline.status();
+            if let Some(letters) = hosted.settled.open_letters() {
                 observed.letters.insert(status.name.clone(), letters);
             }
-            // Stages run on the server that leads the pipeline, which has their alerts.
-            if copies.as_ref().is_some_and(|copies| copies.contains(&status.name)) {
-                continue;
+            if standbys.as_ref().is_some_and(|standbys| standbys.contains(&status.name)) {
+                // Stages run on the server that leads the pipeline, which has their alerts.
+                status.stages.clear();
             }
             for (name, stage) in &hosted.pipeline.definition().stages {
                 if let StageDefinition::Http(stage) = stage {
@@ -75,11 +77,6 @@ impl Past {
             }
             observed.pipelines.push(status);
         }
-        let reasons = |problems: Vec<Problem>| {
-            problems.into_iter().map(|problem| problem.text).collect::<Vec<_>>().join("; ")
-        };
-        observed.failures =
-            pipelines.failures().into_iter().map(|(name, problems)| (name, reasons(problems))).collect();
         observed.space = self.space();
         {
             let history = lock(&self.history);
@@ -115,17 +112,28 @@ fn look_at_cluster(cluster: &Cluster, observed: &mut Observed) -> BTreeSet<Strin
     let down = members.iter().filter(|member| member.state == membership::State::Down);
     observed.down = down.map(|member| (member.name.clone(), member.since)).collect();
     observed.cluster = cluster.problem().or_else(|| Some(cluster.membership.problem()?.to_string()));
-    let mut copies = BTreeSet::new();
+    observed.warnings = cluster.warnings().into_iter().map(|text| (None, text)).collect();
+    observed.moved_aside = cluster.moved_aside();
+    let mut standbys = BTreeSet::new();
     for (name, status) in cluster.statuses() {
-        let without_leader = || status.leader.is_none().then(|| "No server leads it".to_owned());
-        if let Some(reason) = status.problem.or_else(without_leader) {
-            observed.replication.insert(name.clone(), reason);
+        if let Some(text) = cluster.details(&name).and_then(|details| details.warning) {
+            observed.warnings.push((Some(name.clone()), text));
         }
         if status.role != Role::Leader {
-            copies.insert(name);
+            standbys.insert(name);
         }
     }
-    copies
+    standbys
+}
+
+/// Lets the standbys know which dead letters an earlier version has settled here.
+fn share_settled(pipelines: &Pipelines) {
+    let Some(cluster) = pipelines.cluster() else { return };
+    let led = cluster.statuses().into_iter().filter(|(_, status)| status.role == Role::Leader);
+    for hosted in led.filter_map(|(name, _)| pipelines.get(&name)) {
+        // The file stays, and the next look tries again.
+        let _ = hosted.settled.share_file();
+    }
 }
 
 /// The thread that looks. It ends when this is dropped.
@@ -144,10 +152,16 @@ impl Watch {
                 app.past.look(&app.pipelines, last);
                 last = Instant::now();
                 // This notices when a stage stops getting on, although nobody asks.
-                app.past.alerts(&app.pipelines);
-                let pause = History::pause(SystemTime::now());
-                if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
-                    return;
+                app.past.alerts(&app);
+                share_settled(&app.pipelines);
+                let next = Instant::now() + History::pause(SystemTime::now());
+                while let Some(left) = next.checked_duration_since(Instant::now()) {
+                    let pause =
+                        if app.pipelines.cluster().is_some() { left.min(OUTAGE_INTERVAL) } else { left };
+                    if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+                        return;
+                    }
+                    app.outages();
                 }
                 looks += 1;
                 if looks % SAVE == 0 {

@@ -3,15 +3,16 @@
 
 mod client;
 
-use std::net::{SocketAddr, TcpListener};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use client::{Answer, begin};
-use disruptor_server::{ClusterSettings, Server};
-use progress::{Patience, within};
-use serde_json::Value;
+use client::{Answer, begin, read_head};
+use disruptor_server::{ClusterSettings, Role, Server, Token};
+use progress::{Patience, until, within};
+use serde_json::{Value, json};
 
 /// A nats-server with JetStream on loopback. It ends with this value.
 struct Nats(Child, String);
@@ -96,12 +97,9 @@ fn pipelines_have_copies_that_take_over() {
                 && cluster["pipelines"][0]["leader"] == "a"
         });
 
-        // Only the leader takes events.
         let events = "POST /api/v1/disruptor/orders/events";
-        let redirect = call(b, events, &[], r#"{"amount": 5}"#).expect(307);
-        assert_eq!(redirect.header("location"), Some(&*format!("http://{a}/api/v1/disruptor/orders/events")));
         let until = "POST /api/v1/disruptor/orders/events?until=replicate";
-        let outcome = call(a, until, &[], r#"{"amount": 5}"#).expect(200).json();
+        let outcome = call(b, until, &[], r#"{"amount": 5}"#).expect(200).json();
         assert_eq!((&outcome["sequence"], &outcome["outcome"]), (&0.into(), &"handled".into()));
         let key = ["Idempotency-Key: payment-7"];
         call(a, events, &key, r#"{"amount": 50}"#).expect(200);
@@ -129,40 +127,398 @@ fn pipelines_have_copies_that_take_over() {
     });
 }
 
+/// The servers `a` and `b`, which start from configuration files.
+struct Pair {
+    servers: [Option<Server>; 2],
+    gossip: [u16; 2],
+    /// The header with a token that may do everything.
+    admin: String,
+    token: Token,
+    nats: Option<Nats>,
+    scratch: tempfile::TempDir,
+}
+
+const A: usize = 0;
+const B: usize = 1;
+const NODES: [&str; 2] = ["a", "b"];
+const ORDERS: &str = "/api/v1/disruptor/orders";
+const PUBLISH: &str = "POST /api/v1/disruptor/orders/events";
+
+impl Pair {
+    /// Starts NATS, but no server.
+    fn new() -> Self {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
+        let (nats, admin) = (Some(Nats::start(scratch.path())), format!("Authorization: Bearer {secret}"));
+        Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, nats, scratch }
+    }
+
+    /// Starts both servers. `change` adds to the configuration of each.
+    fn started(change: impl Fn(usize, &mut Value)) -> Self {
+        let mut pair = Self::new();
+        for node in [A, B] {
+            pair.start(node, |config| change(node, config));
+        }
+        pair
+    }
+
+    fn configure(&self, node: usize, change: impl FnOnce(&mut Value)) -> std::path::PathBuf {
+        let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
+        let nats = &self.nats.as_ref().expect("it runs").1;
+        let cluster = json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [nats]});
+        let mut config = json!({"server": {"cluster": cluster, "tokens": [self.token]}});
+        config["allow"] = json!({"read": [self.scratch.path()]});
+        change(&mut config);
+        let path = self.scratch.path().join(format!("{}.json", NODES[node]));
+        std::fs::write(&path, config.to_string()).expect("written");
+        path
+    }
+
+    fn start(&mut self, node: usize, change: impl FnOnce(&mut Value)) {
+        let builder = Server::builder().bind("127.0.0.1:0").data(self.scratch.path().join(NODES[node]));
+        self.servers[node] = Some(builder.config(self.configure(node, change)).start().expect("started"));
+    }
+
+    fn stop(&mut self, node: usize) {
+        self.servers[node].take().expect("it runs").stop(Duration::from_secs(30)).expect("stopped");
+        // The server's threads give up the old port a moment later.
+        self.gossip[node] = free_port();
+    }
+
+    fn server(&self, node: usize) -> &Server {
+        self.servers[node].as_ref().expect("it runs")
+    }
+
+    fn call(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
+        call(self.server(node).address(), request, &[headers, &[&self.admin]].concat(), body)
+    }
+
+    fn get(&self, node: usize, path: &str) -> Answer {
+        self.call(node, &format!("GET {path}"), &[], "")
+    }
+
+    /// Waits until the JSON at this address satisfies `check`.
+    fn wait(&self, node: usize, path: &str, check: impl Fn(&Value) -> bool) {
+        let mut patience = Patience::default();
+        loop {
+            let found = self.get(node, path).json();
+            if check(&found) {
+                return;
+            }
+            patience.check(&format!("{path} at {}: {found}", NODES[node]));
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Creates a `quorum` pipeline that this server leads.
+    fn create(&self, node: usize, mut definition: Value) {
+        definition["consistency"] = "quorum".into();
+        let request = || self.call(node, "POST /api/v1/disruptor", &[], &definition.to_string());
+        until("the pipeline is created", || request().status < 300);
+        self.promote(node, definition["name"].as_str().expect("a name"));
+    }
+
+    /// Makes a server the leader, and waits until both know that.
+    fn promote(&self, node: usize, name: &str) {
+        let promote = format!("POST /api/v1/cluster/pipelines/{name}/promote");
+        until("the server leads", || self.call(node, &promote, &[], "").status == 200);
+        for other in [A, B] {
+            self.wait(other, "/api/v1/cluster", |cluster| {
+                let pipelines = cluster["pipelines"].as_array().expect("a list");
+                pipelines.iter().any(|it| it["name"] == name && it["leader"] == NODES[node])
+            });
+            self.wait(other, &format!("/api/v1/disruptor/{name}"), |it| it["status"].is_object());
+        }
+    }
+
+    /// Waits until a server has this many events, and returns their data.
+    fn data(&self, node: usize, name: &str, count: usize) -> Vec<Value> {
+        let path = format!("/api/v1/disruptor/{name}");
+        self.wait(node, &path, |it| it["next"].as_u64() >= Some(count as u64));
+        let events = self.get(node, &format!("{path}/events?from=0")).expect(200).lines();
+        events.into_iter().map(|mut event| event["data"].take()).collect()
+    }
+
+    fn has_alert(&self, node: usize, kind: &str) -> bool {
+        let alerts = self.get(node, "/api/v1/alerts").expect(200).json();
+        alerts.as_array().expect("a list").iter().any(|alert| alert["kind"] == kind)
+    }
+}
+
+impl Drop for Pair {
+    fn drop(&mut self) {
+        for server in self.servers.iter_mut().filter_map(Option::take) {
+            // Nobody is left to take over.
+            let _ = server.stop(Duration::ZERO);
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn dead_letters_of_two_leaders_are_not_mixed_up() {
-    within("dead letters of two leaders are not mixed up", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let nats = Nats::start(scratch.path());
-        let (first, gossip) = start(&nats, scratch.path(), "a", None);
-        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
-        let (a, b) = (first.address(), second.address());
-        let definition =
-            r#"{"name": "orders", "consistency": "quorum", "stages": {"double": {"map": ". * 2"}}}"#;
-        call(a, "POST /api/v1/disruptor", &[], definition).expect(201);
-        wait(b, |cluster| cluster["pipelines"][0]["leader"].is_string());
-        let promote =
-            |server| call(server, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").expect(200);
-        for server in [a, b] {
-            promote(server);
-            call(server, "POST /api/v1/disruptor/orders/events?until=double", &[], "{}").expect(200);
-        }
+fn a_standby_forwards_with_the_rights_of_the_caller() {
+    within("a standby forwards with the rights of the caller", || {
+        let (secret, token) = Token::generate("only-b", Role::Write).expect("a token");
+        let pair = Pair::started(|node, config| {
+            let tokens = config["server"]["tokens"].as_array_mut().expect("a list");
+            tokens.extend((node == B).then(|| json!(token)));
+        });
+        pair.create(A, json!({"name": "orders", "max_event": "1 KiB"}));
+        let standby = pair.server(B).address();
 
-        // Each server has a letter with the number 0.
-        wait(a, |cluster| cluster["pipelines"][0]["leader"] == "b");
-        let alerts = call(a, "GET /api/v1/alerts", &[], "").expect(200).json();
-        assert!(
-            alerts.as_array().expect("a list").iter().any(|alert| alert["kind"] == "dead_letters"),
-            "{alerts}"
+        // The first goes through the quick path, and the second doesn't.
+        let key = "Idempotency-Key: one";
+        assert_eq!(
+            pair.call(B, PUBLISH, &[key], "1").expect(200).json(),
+            json!({"sequence": 0, "events": 1})
         );
-        let send = |server| call(server, "POST /api/v1/disruptor/orders/dead/0", &[], "21");
-        send(a).expect(409);
-        assert_eq!(send(b).expect(200).json()["sequence"], 2);
-        promote(a);
-        assert_eq!(send(a).expect(200).json()["sequence"], 3);
-        second.stop(Duration::from_secs(30)).expect("stopped");
-        first.stop(Duration::from_secs(30)).expect("stopped");
+        let again = pair.call(B, &format!("{PUBLISH}?kind=order"), &[key], "1").expect(200).json();
+        assert_eq!(again["duplicate"], true);
+        let refused = call(standby, PUBLISH, &[&format!("Authorization: Bearer {secret}")], "2").expect(401);
+        assert!(refused.header("www-authenticate").is_some(), "{refused:?}");
+        pair.call(B, PUBLISH, &["Content-Type: text/plain"], &"x".repeat(100_000)).expect(413);
+        let looped = pair.call(B, PUBLISH, &["Disruptor-Forwarded-For: 127.0.0.1"], "2").expect(503);
+        assert_eq!(looped.header("retry-after"), Some("1"));
+
+        // Each line is acknowledged before the next one is sent.
+        let mut stream = TcpStream::connect(standby).expect("connected");
+        let head = "Transfer-Encoding: chunked\r\nAccept: application/x-ndjson";
+        write!(stream, "{PUBLISH} HTTP/1.1\r\nHost: b\r\n{}\r\n{head}\r\n\r\n2\r\n2\n\r\n", pair.admin)
+            .expect("sent");
+        let mut acknowledgements = read_head(stream.try_clone().expect("cloned"));
+        assert_eq!(acknowledgements.lines(), [r#"{"sequence":1,"events":1}"#]);
+        stream.write_all(b"2\r\n3\n\r\n0\r\n\r\n").expect("sent");
+        assert_eq!(acknowledgements.end().lines().last(), Some(&json!({"sequence": 2, "events": 2})));
+        assert_eq!(pair.data(A, "orders", 3), [1, 2, 3]);
+
+        // The standby counts the requests of its clients, and the leader doesn't count them again.
+        pair.wait(A, "/api/v1/cluster", |it| it["members"].as_array().is_some_and(|all| all.len() == 2));
+        pair.configure(A, |config| config["server"]["limits"] = json!({"requests": 0}));
+        pair.server(A).reload().expect("reloaded");
+        pair.call(A, PUBLISH, &[], "4").expect(429);
+        pair.call(B, PUBLISH, &[], "4").expect(200);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
+    within("a standby tells whether a failed request may have reached the leader", || {
+        let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let url = format!("http://{}", leader.local_addr().expect("an address"));
+        let pair = Pair::started(|node, config| {
+            if node == A {
+                config["server"]["cluster"]["url"] = json!(url);
+            }
+        });
+        pair.create(A, json!({"name": "orders"}));
+        let accept = || {
+            let (mut connection, _) = leader.accept().expect("a connection");
+            connection.read_exact(&mut [0; 4]).expect("a request");
+            connection
+        };
+        std::thread::scope(|scope| {
+            let publish = || scope.spawn(|| pair.call(B, PUBLISH, &[], "1"));
+            let broken = publish();
+            drop(accept());
+            broken.join().expect("answered").expect(502);
+
+            // A leader that hangs holds a request only until it is replaced.
+            let hanging = publish();
+            let _open = accept();
+            pair.promote(B, "orders");
+            assert!(hanging.join().expect("answered").expect(502).text().contains("no longer leads"));
+        });
+        pair.promote(A, "orders");
+        drop(leader);
+        assert_eq!(pair.call(B, PUBLISH, &[], "1").expect(503).header("retry-after"), Some("1"));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_standby_redirects_if_its_setting_says_so() {
+    within("a standby redirects if its setting says so", || {
+        let pair = Pair::started(|_, config| config["server"]["cluster"]["redirect"] = true.into());
+        pair.create(A, json!({"name": "orders"}));
+        let redirect = pair.call(B, &format!("{PUBLISH}?key=k"), &[], "1").expect(307);
+        let address = format!("http://{}{ORDERS}/events?key=k", pair.server(A).address());
+        assert_eq!(redirect.header("location"), Some(&*address));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_leader_with_https_is_trusted_through_its_private_authority() {
+    within("a leader with HTTPS is trusted through its private authority", || {
+        let mut pair = Pair::new();
+        let directory = pair.scratch.path().to_owned();
+        let write = |name: &str, text: String| {
+            std::fs::write(directory.join(name), text).expect("written");
+            directory.join(name)
+        };
+        let authority = || {
+            let mut parameters = rcgen::CertificateParams::default();
+            parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            parameters.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+            let key = rcgen::KeyPair::generate().expect("a key");
+            rcgen::CertifiedIssuer::self_signed(parameters, key).expect("an authority")
+        };
+        let (right, key) = (authority(), rcgen::KeyPair::generate().expect("a key"));
+        let parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+        let certificate = write("cert.pem", parameters.signed_by(&key, &right).expect("signed").pem());
+        let tls = json!({"certificate": certificate, "key": write("key.pem", key.serialize_pem())});
+        pair.start(A, |config| {
+            config["server"]["tls"] = tls;
+            config["pipelines"] = json!([{"name": "orders", "consistency": "quorum"}]);
+        });
+        // Only `a` can lead before `b` starts.
+        until("`a` has a replica", || directory.join("a/orders/stream/replica.json").exists());
+        let ca_file = write("ca.pem", authority().pem());
+        pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));
+        pair.wait(B, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "a");
+
+        let refused = pair.call(B, PUBLISH, &[], "1").expect(503);
+        assert!(refused.text().contains("server.cluster.ca_file"), "{}", refused.text());
+        write("ca.pem", right.pem());
+        pair.server(B).reload().expect("reloaded");
+        assert_eq!(pair.call(B, PUBLISH, &[], "1").expect(200).json()["sequence"], 0);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
+    within("batches and routes reach the pipelines of other leaders once", || {
+        let pair = Pair::started(|_, _| {});
+        pair.create(B, json!({"name": "total"}));
+        pair.create(B, json!({"name": "audit", "max_event": "1 KiB"}));
+        pair.create(A, json!({"name": "orders", "stages": {"collect": {"route": {"to": "total"}}}}));
+
+        let batch =
+            |node, key, body: Value| pair.call(node, "POST /api/v1/events/batch", &[key], &body.to_string());
+        for (node, is_repeated) in [(A, false), (B, true)] {
+            let answer = batch(node, "Idempotency-Key: one", json!({"audit": [1, 2], "orders": [0]}));
+            let answer = answer.expect(200).json();
+            assert_eq!(answer["audit"]["sequence"], 1);
+            assert_eq!(["audit", "orders"].map(|name| answer[name]["duplicate"] == true), [is_repeated; 2]);
+        }
+        batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
+        assert_eq!(pair.data(B, "audit", 2), [1, 2]);
+
+        // Together they are larger than a message of NATS, and the leaders change while they are on their way.
+        let mut expected = vec![json!(0)];
+        for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
+            let events: Vec<_> = (0..4).map(|n| json!([expected.len() + n, "x".repeat(300_000)])).collect();
+            pair.call(A, PUBLISH, &[], &json!(events).to_string()).expect(200);
+            expected.extend(events);
+            pair.promote(node, name);
+        }
+        pair.call(A, &format!("{PUBLISH}?until=collect"), &["Idempotency-Key: last"], "1").expect(200);
+        expected.push(json!(1));
+        assert!(pair.data(A, "total", expected.len()) == expected, "each event arrives once, in order");
+        let last = pair.get(A, "/api/v1/disruptor/total/events?from=13").lines();
+        assert_eq!(last[0]["causation"], "orders/collect/13");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
+    within("stopped stages and settled letters survive a handover and a restart", || {
+        let mut pair = Pair::started(|_, _| {});
+        pair.create(A, json!({"name": "orders", "stages": {"double": {"map": ". * 2"}}}));
+        for _ in 0..3 {
+            pair.call(B, &format!("{PUBLISH}?until=double"), &[], "{}").expect(200);
+        }
+        pair.get(B, &format!("{ORDERS}/health")).expect(200);
+        assert!(!pair.has_alert(B, "stopped"));
+        let resend = format!("POST {ORDERS}/dead/0");
+        assert_eq!(pair.call(B, &resend, &[], "21").expect(200).json()["sequence"], 3);
+        pair.call(B, &format!("DELETE {ORDERS}/dead/1"), &[], "").expect(204);
+        pair.wait(B, ORDERS, |it| it["status"]["stages"][0]["position"] == 4);
+        pair.call(B, &format!("POST {ORDERS}/stop"), &[], "").expect(200);
+        pair.call(B, PUBLISH, &[], "5").expect(200);
+
+        let is_as_before = |pair: &Pair| {
+            for node in [A, B] {
+                pair.wait(node, ORDERS, |it| it["status"]["state"] == "stopped");
+                assert_eq!(pair.get(node, ORDERS).json()["status"]["stages"][0]["position"], 4);
+                let open = pair.get(node, &format!("{ORDERS}/dead")).expect(200).lines();
+                assert!(open.len() == 1 && open[0]["event"]["sequence"] == 2, "{open:?}");
+                assert_eq!(pair.call(node, &resend, &[], "").expect(200).json()["duplicate"], true);
+            }
+        };
+        pair.promote(B, "orders");
+        is_as_before(&pair);
+        [A, B].into_iter().for_each(|node| pair.stop(node));
+        [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+        pair.promote(A, "orders");
+        is_as_before(&pair);
+
+        pair.call(B, &format!("DELETE {ORDERS}/dead/2"), &[], "").expect(204);
+        until("no server has an alert", || [A, B].iter().all(|node| !pair.has_alert(*node, "dead_letters")));
+        pair.call(B, &format!("POST {ORDERS}/start"), &[], "").expect(200);
+        pair.promote(B, "orders");
+        let outcome = pair.call(A, &format!("{PUBLISH}?until=double"), &[], "6").expect(200).json();
+        assert_eq!(outcome["outcome"], "handled");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn the_next_leader_resumes_a_file_input() {
+    within("the next leader resumes a file input", || {
+        let pair = Pair::started(|_, _| {});
+        let log = pair.scratch.path().join("orders.log");
+        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+        let line = |number: usize| std::fs::write(&log, format!("{{\"n\":{number}}}\n")).expect("written");
+        line(0);
+        // A leader without the positions would take each rotated file for one from before the input.
+        for (number, node) in [(1, B), (2, A)] {
+            pair.data(node, "orders", number);
+            pair.promote(node, "orders");
+            std::fs::rename(&log, log.with_extension(format!("log.{number}"))).expect("rotated");
+            line(number);
+        }
+        assert_eq!(pair.data(A, "orders", 3), [0, 1, 2].map(|number| json!({"n": number})));
+        pair.wait(A, ORDERS, |it| it["status"]["inputs"][0]["events"].as_u64() >= Some(1));
+        assert_eq!(pair.get(A, ORDERS).json()["status"]["inputs"][0]["events"], 1, "nothing is read twice");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
+    within("health, states, metrics and alerts agree when NATS is gone", || {
+        let mut pair = Pair::started(|_, _| {});
+        pair.create(A, json!({"name": "orders"}));
+        pair.call(A, PUBLISH, &[], "1").expect(200);
+        pair.wait(A, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["voters"] == json!(["a", "b"]));
+        pair.promote(B, "orders");
+        pair.call(B, "POST /api/v1/cluster/pipelines/other/resolve", &[], "").expect(404);
+        let metric = |pair: &Pair, node, name: &str| {
+            let (all, name) =
+                (pair.get(node, "/metrics"), format!("disruptor_{name}{{pipeline=\"orders\"}} "));
+            all.text().lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok())
+        };
+        assert_eq!([A, B].map(|node| metric(&pair, node, "replication_is_leader")), [Some(0), Some(1)]);
+        for name in ["replication_epoch", "replication_failovers_total", "replication_has_leader"] {
+            assert!(metric(&pair, A, name) >= Some(1), "{name}");
+        }
+        until("the standby has caught up", || metric(&pair, A, "replication_lag_events") == Some(0));
+        pair.wait(A, "/health", |health| health["healthy"] == true);
+
+        pair.nats = None;
+        for node in [A, B] {
+            pair.wait(node, "/health", |health| health["problems"]["orders"].is_string());
+            pair.get(node, &format!("{ORDERS}/health")).expect(503);
+            let list = pair.get(node, "/api/v1/disruptor").json();
+            assert!(list.as_array().expect("a list").iter().all(|it| it["state"] == "unavailable"), "{list}");
+            assert_eq!(metric(&pair, node, "pipeline_available"), Some(0));
+            assert!(pair.has_alert(node, "replication"));
+            assert_eq!(pair.call(node, PUBLISH, &[], "2").expect(503).header("retry-after"), Some("1"));
+        }
     });
 }
 

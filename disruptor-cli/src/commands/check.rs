@@ -3,7 +3,8 @@
 use std::process;
 
 use clap::Args;
-use disruptor_client::{PipelineState, PipelineStatus};
+use disruptor_client::{Client, PipelineState, PipelineStatus};
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::arguments::Shared;
@@ -42,11 +43,32 @@ enum Level {
     Unknown,
 }
 
+/// The kinds of alerts that count: whether pipelines take events, and how safe these are. The options decide
+/// about stages.
+const ALERT_KINDS: [&str; 4] = ["unavailable", "replication", "cluster", "server_down"];
+
+/// What the server reports.
+#[derive(Debug, Default)]
+struct Report {
+    statuses: Vec<PipelineStatus>,
+    alerts: Vec<Alert>,
+    /// The pipelines that were asked for and exist, but have no status: they aren't open now.
+    closed: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Alert {
+    level: String,
+    kind: String,
+    pipeline: Option<String>,
+    text: String,
+}
+
 impl Check {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        let statuses = client::connect(shared).and_then(|client| Ok(client.pipelines()?));
-        let (level, text) = match statuses {
-            Ok(statuses) => self.judge(&statuses),
+        let report = client::connect(shared).and_then(|client| Ok(self.ask(&client)?));
+        let (level, text) = match report {
+            Ok(report) => self.judge(&report),
             Err(failure) => (Level::Unknown, failure.to_string()),
         };
         let name = format!("{level:?}").to_uppercase();
@@ -57,17 +79,41 @@ impl Check {
         process::exit(level as i32);
     }
 
+    fn ask(&self, client: &Client) -> Result<Report, disruptor_client::Error> {
+        let (statuses, alerts) = (client.pipelines()?, client.get("/api/v1/alerts")?);
+        let mut closed = Vec::new();
+        for name in self.pipelines.iter().filter(|name| !statuses.iter().any(|it| it.name == **name)) {
+            match client.pipeline(name).health() {
+                Ok(_) => closed.push(name.clone()),
+                Err(error) if error.status() == Some(404) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Report { statuses, alerts, closed })
+    }
+
     /// Returns the worst level, and everything that isn't well.
-    fn judge(&self, statuses: &[PipelineStatus]) -> (Level, String) {
+    fn judge(&self, Report { statuses, alerts, closed }: &Report) -> (Level, String) {
         let mut problems = vec![];
         for name in &self.pipelines {
-            if !statuses.iter().any(|status| status.name == *name) {
+            if !statuses.iter().any(|status| status.name == *name) && !closed.contains(name) {
                 problems.push((Level::Critical, format!("there is no pipeline {}", plain(name))));
             }
         }
-        let is_asked =
-            |status: &&PipelineStatus| self.pipelines.is_empty() || self.pipelines.contains(&status.name);
-        let asked: Vec<_> = statuses.iter().filter(is_asked).collect();
+        let is_asked = |name: &String| self.pipelines.is_empty() || self.pipelines.contains(name);
+        let asked: Vec<_> = statuses.iter().filter(|status| is_asked(&status.name)).collect();
+        let is_unavailable =
+            |name: &String| asked.iter().any(|it| it.name == *name && it.state == PipelineState::Unavailable);
+        for alert in alerts.iter().filter(|alert| ALERT_KINDS.contains(&alert.kind.as_str())) {
+            let level = if alert.level == "critical" { Level::Critical } else { Level::Warning };
+            match &alert.pipeline {
+                // Its status tells the same.
+                Some(name) if level == Level::Critical && is_unavailable(name) => {}
+                Some(name) if !is_asked(name) => {}
+                Some(name) => problems.push((level, format!("{}: {}", plain(name), plain(&alert.text)))),
+                None => problems.push((level, plain(&alert.text).to_string())),
+            }
+        }
         for status in &asked {
             match status.state {
                 PipelineState::Stopped => {
@@ -98,8 +144,9 @@ impl Check {
         }
         let worst = problems.iter().map(|(level, _)| *level).max().unwrap_or(Level::Ok);
         if problems.is_empty() {
-            let verb = if asked.len() == 1 { "works" } else { "work" };
-            return (worst, format!("{} {verb}", count(asked.len() as u64, "pipeline")));
+            let working = asked.len() + closed.len();
+            let verb = if working == 1 { "works" } else { "work" };
+            return (worst, format!("{} {verb}", count(working as u64, "pipeline")));
         }
         // What is worst comes first.
         problems.sort_by_key(|(level, _)| std::cmp::Reverse(*level));
@@ -119,17 +166,39 @@ mod tests {
 
     #[test]
     fn the_worst_problem_decides_the_level_and_comes_first() {
-        let mut statuses = statuses(1);
-        assert_eq!(check(None, &[]).judge(&statuses), (Level::Ok, "2 pipelines work".to_owned()));
+        let mut report = Report { statuses: statuses(1), ..Report::default() };
+        assert_eq!(check(None, &[]).judge(&report), (Level::Ok, "2 pipelines work".to_owned()));
         let late = (Level::Warning, "orders/notify has 9900 events to go".to_owned());
-        assert_eq!(check(Some(100), &["orders"]).judge(&statuses), late);
-        statuses[1].stages[0].busy_for = Some(120.0);
-        let (level, text) = check(Some(100), &[]).judge(&statuses);
+        assert_eq!(check(Some(100), &["orders"]).judge(&report), late);
+        report.statuses[1].stages[0].busy_for = Some(120.0);
+        let (level, text) = check(Some(100), &[]).judge(&report);
         assert!(
             level == Level::Critical && text.starts_with("orders/check is stuck at event 10000"),
             "{text}"
         );
-        assert_eq!(check(None, &["archive"]).judge(&statuses).0, Level::Ok);
-        assert_eq!(check(None, &["ticks"]).judge(&statuses).0, Level::Critical);
+        assert_eq!(check(None, &["archive"]).judge(&report).0, Level::Ok);
+        assert_eq!(check(None, &["ticks"]).judge(&report).0, Level::Critical);
+    }
+
+    #[test]
+    fn alerts_about_replicas_count_and_a_pipeline_in_a_handover_works() {
+        let alert = |level: &str, kind: &str, pipeline: &str| Alert {
+            level: level.to_owned(),
+            kind: kind.to_owned(),
+            pipeline: Some(pipeline.to_owned()),
+            text: "why".to_owned(),
+        };
+        let alerts = vec![
+            alert("warning", "replication", "orders"),
+            alert("critical", "unavailable", "trades"),
+            alert("critical", "stuck", "archive"),
+        ];
+        let report = Report { statuses: statuses(1), alerts, closed: vec!["ticks".to_owned()] };
+        assert_eq!(check(None, &[]).judge(&report), (Level::Critical, "trades: why; orders: why".to_owned()));
+        assert_eq!(check(None, &["orders"]).judge(&report).0, Level::Warning);
+        assert_eq!(
+            check(None, &["archive", "ticks"]).judge(&report),
+            (Level::Ok, "2 pipelines work".to_owned())
+        );
     }
 }

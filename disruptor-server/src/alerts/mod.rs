@@ -3,6 +3,7 @@
 mod rules;
 
 use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
@@ -11,6 +12,7 @@ use utoipa::ToSchema;
 
 use crate::app::lock;
 use crate::history::Trend;
+use crate::outages::{CLUSTER, Outages};
 use crate::pipeline::{PipelineState, PipelineStatus};
 use rules::{Finding, Situation};
 
@@ -74,11 +76,11 @@ pub enum AlertKind {
     Input,
     /// Somebody has stopped the stages.
     Stopped,
-    /// No server leads a replicated pipeline, or its events can't be copied.
+    /// A replicated pipeline takes no events, or one of its replicas needs attention.
     Replication,
     /// Other servers of the cluster don't answer.
     ServerDown,
-    /// This server can't reach a part of the cluster.
+    /// This server can't reach a part of the cluster, or that is less safe than it should be.
     Cluster,
     /// A stage has given up on events, and nobody has dealt with them.
     DeadLetters,
@@ -105,16 +107,17 @@ pub(crate) struct Space {
 #[derive(Debug, Default)]
 pub(crate) struct Observed {
     pub(crate) pipelines: Vec<PipelineStatus>,
-    /// Why other pipelines couldn't be opened.
-    pub(crate) failures: BTreeMap<String, String>,
+    pub(crate) outages: Outages,
     pub(crate) letters: BTreeMap<String, OpenLetters>,
     pub(crate) space: Option<Space>,
     /// By pipeline and stage, for those that events wait for.
     pub(crate) trends: HashMap<(String, String), Trend>,
     /// By pipeline and stage: where it sends events.
     pub(crate) targets: HashMap<(String, String), String>,
-    /// What is wrong with the copies of replicated pipelines, by name.
-    pub(crate) replication: BTreeMap<String, String>,
+    /// What is wrong although events are taken, with the pipeline unless it is about the cluster.
+    pub(crate) warnings: Vec<(Option<String>, String)>,
+    /// The replicas that were moved aside, with their pipelines.
+    pub(crate) moved_aside: Vec<(String, PathBuf)>,
     /// The servers of the cluster that are down, and since when.
     pub(crate) down: Vec<(String, SystemTime)>,
     /// Why this server can't reach a part of the cluster.
@@ -132,7 +135,7 @@ pub(crate) struct Alerts {
 
 #[derive(Debug, Default)]
 struct Seen {
-    since: HashMap<Subject, SystemTime>,
+    since: HashMap<(Subject, Option<String>), SystemTime>,
     /// The position of each stage, and since when events wait for it there.
     positions: HashMap<(String, String), (u64, SystemTime)>,
 }
@@ -149,26 +152,31 @@ impl Alerts {
         if let Some(finding) = rules::servers(&observed.down) {
             found.push(((AlertKind::ServerDown, None, None), finding));
         }
-        if let Some(reason) = &observed.cluster {
+        if let Some(reason) = observed.cluster.as_ref().filter(|_| !observed.outages.0.contains_key(CLUSTER))
+        {
             let help = "See whether NATS and the network between the servers work.";
             let text = format!("A part of the cluster can't be reached: {reason}");
             found.push(((AlertKind::Cluster, None, None), Finding::new(AlertLevel::Warning, text, help)));
         }
-        for (name, reason) in &observed.replication {
-            let help =
-                "See whether NATS and the other servers run. Until then, the pipeline may take no events.";
-            let finding = Finding::new(AlertLevel::Critical, reason.clone(), help);
-            found.push(((AlertKind::Replication, Some(name.clone()), None), finding));
+        for (name, outage) in &observed.outages.0 {
+            let (kind, finding) = rules::outage(outage);
+            let subject = match name.as_str() {
+                CLUSTER => (AlertKind::Cluster, None, None),
+                _ => (kind, Some(name.clone()), None),
+            };
+            found.push((subject, finding));
         }
-        for (name, reason) in &observed.failures {
-            let help = "Remove the cause, and reload the configuration (SIGHUP): that opens it.";
-            let finding = Finding::new(AlertLevel::Critical, format!("It can't be opened: {reason}"), help);
-            found.push(((AlertKind::Unavailable, Some(name.clone()), None), finding));
+        for (name, text) in &observed.warnings {
+            let kind = if name.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
+            found.push(((kind, name.clone(), None), rules::warning(text)));
+        }
+        for (name, path) in &observed.moved_aside {
+            found.push(((AlertKind::Replication, Some(name.clone()), None), rules::moved_aside(path)));
         }
         for status in &observed.pipelines {
             let name = &status.name;
-            if let Some((kind, finding)) = rules::pipeline(status) {
-                found.push(((kind, Some(name.clone()), None), finding));
+            if status.state == PipelineState::Stopped {
+                found.push(((AlertKind::Stopped, Some(name.clone()), None), rules::stopped(name)));
             }
             for input in &status.inputs {
                 if let Some(finding) = rules::input(input) {
@@ -194,11 +202,12 @@ impl Alerts {
         for (name, letters) in observed.letters.iter().filter(|(_, letters)| letters.count > 0) {
             found.push(((AlertKind::DeadLetters, Some(name.clone()), None), rules::dead(letters)));
         }
-        seen.since.retain(|subject, _| found.iter().any(|(known, _)| known == subject));
+        seen.since
+            .retain(|(subject, key), _| found.iter().any(|(known, it)| known == subject && it.key == *key));
         let mut alerts: Vec<_> = found
             .into_iter()
             .map(|(subject, finding)| {
-                let first = *seen.since.entry(subject.clone()).or_insert(now);
+                let first = *seen.since.entry((subject.clone(), finding.key.clone())).or_insert(now);
                 let since = finding.since.unwrap_or(first);
                 let (kind, pipeline, stage) = subject;
                 let Finding { level, text, help, event, events, .. } = finding;
@@ -216,6 +225,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
+    use crate::outages::{Cause, Outage};
     use crate::pipeline::StageStatus;
 
     fn stage(position: u64, waiting: u64) -> StageStatus {
@@ -298,10 +308,25 @@ mod tests {
     }
 
     #[test]
+    fn each_replica_that_was_moved_aside_and_each_warning_has_an_alert_of_its_own() {
+        let (alerts, mut observed) = (Alerts::default(), Observed::default());
+        observed.moved_aside.push(("orders".to_owned(), "aside/1".into()));
+        alerts.find(&observed, at(0));
+        observed.moved_aside.push(("orders".to_owned(), "aside/2".into()));
+        observed.warnings = vec![(None, "one NATS replica".to_owned())];
+        let found = alerts.find(&observed, at(5));
+        let [first, second, warning] = &found[..] else { panic!("{found:?}") };
+        assert!(first.text.contains("aside/1") && second.text.contains("aside/2"), "{found:?}");
+        assert_eq!((&*first.since, &*second.since), ("2027-01-15T08:00:00Z", "2027-01-15T08:00:05Z"));
+        assert_eq!((warning.kind, warning.level), (AlertKind::Cluster, AlertLevel::Warning));
+    }
+
+    #[test]
     fn what_takes_no_events_comes_before_what_only_needs_a_look() {
         let mut observed = observed(stage(0, 0));
         observed.pipelines[0].state = PipelineState::Stopped;
-        observed.failures.insert("trades".to_owned(), "no such disk".to_owned());
+        let outage = Outage { cause: Cause::Unopened, reason: "no such disk".to_owned() };
+        observed.outages.0.insert("trades".to_owned(), outage);
         let letters = OpenLetters { count: 2, since: at(0), last: ("notify".to_owned(), "no".to_owned()) };
         observed.letters.insert("orders".to_owned(), letters);
         observed.down = vec![("b".to_owned(), at(5)), ("c".to_owned(), at(0))];

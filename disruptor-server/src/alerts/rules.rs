@@ -1,11 +1,13 @@
 //! The rules by which something is wrong.
 
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use super::{AlertKind, AlertLevel, OpenLetters, Space};
 use crate::history::Trend;
 use crate::input::{InputState, InputStatus};
-use crate::pipeline::{PipelineState, PipelineStatus, StageStatus};
+use crate::outages::{Cause, Outage};
+use crate::pipeline::StageStatus;
 
 /// A stage that handles one event for this long is reported.
 const BUSY: Duration = Duration::from_secs(10);
@@ -25,11 +27,13 @@ pub(super) struct Finding {
     pub(super) events: Option<u64>,
     /// Since when, if the rule knows better than by having seen it first.
     pub(super) since: Option<SystemTime>,
+    /// Tells findings about the same subject apart.
+    pub(super) key: Option<String>,
 }
 
 impl Finding {
     pub(super) fn new(level: AlertLevel, text: String, help: impl Into<String>) -> Self {
-        Self { level, text, help: help.into(), event: None, events: None, since: None }
+        Self { level, text, help: help.into(), event: None, events: None, since: None, key: None }
     }
 }
 
@@ -44,22 +48,44 @@ pub(super) fn disk(space: Space) -> Option<Finding> {
     (space.free < enough).then(|| Finding::new(level, text, help))
 }
 
-pub(super) fn pipeline(status: &PipelineStatus) -> Option<(AlertKind, Finding)> {
-    match status.state {
-        PipelineState::Running => None,
-        PipelineState::Unavailable => {
-            let reason = status.problem.as_deref().unwrap_or("its journal can't be written");
-            let help =
-                "See whether the disk is full or broken. The pipeline goes on by itself when it works.";
-            let text = format!("It takes no events: {reason}");
-            Some((AlertKind::Unavailable, Finding::new(AlertLevel::Critical, text, help)))
-        }
-        PipelineState::Stopped => {
-            let help = format!("Start them when you are ready: disruptor pipeline start {}", status.name);
-            let text = "Its stages were stopped. It still takes events, and they wait".to_owned();
-            Some((AlertKind::Stopped, Finding::new(AlertLevel::Warning, text, help)))
-        }
-    }
+pub(super) fn outage(Outage { cause, reason }: &Outage) -> (AlertKind, Finding) {
+    let (kind, text, help) = match cause {
+        Cause::Unopened => (
+            AlertKind::Unavailable,
+            "It can't be opened",
+            "Remove the cause, and reload the configuration (SIGHUP): that opens it.",
+        ),
+        Cause::Journal => (
+            AlertKind::Unavailable,
+            "It takes no events",
+            "See whether the disk is full or broken. The pipeline goes on by itself when it works.",
+        ),
+        Cause::Replication => (
+            AlertKind::Replication,
+            "Replication doesn't work on this server",
+            "See whether NATS and the other servers run. It resumes by itself when the cause is gone.",
+        ),
+    };
+    (kind, Finding::new(AlertLevel::Critical, format!("{text}: {reason}"), help))
+}
+
+pub(super) fn stopped(pipeline: &str) -> Finding {
+    let help = format!("Start them when you are ready: disruptor pipeline start {pipeline}");
+    let text = "Its stages were stopped. It still takes events, and they wait".to_owned();
+    Finding::new(AlertLevel::Warning, text, help)
+}
+
+pub(super) fn warning(text: &str) -> Finding {
+    let help = "Events are still taken. Remove the cause before another failure comes on top of it.";
+    Finding { key: Some(text.to_owned()), ..Finding::new(AlertLevel::Warning, text.to_owned(), help) }
+}
+
+pub(super) fn moved_aside(path: &Path) -> Finding {
+    let text =
+        format!("A replica doesn't belong to the pipeline's history, and was moved to {}", path.display());
+    let help = "It may have events that the pipeline lacks: `disruptor journal` reads them. Remove the \
+                directory when you no longer need it.";
+    Finding { key: Some(text.clone()), ..Finding::new(AlertLevel::Warning, text, help) }
 }
 
 pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {

@@ -27,7 +27,7 @@ impl Host for Program {
 
     fn lead(&mut self) {
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
-            hosted.pipeline.start();
+            hosted.pipeline.resume();
         }
     }
 

@@ -7,12 +7,14 @@
 //! | `reconcile`, `step` | keeps the list in NATS and this server alike |
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
+//! | `relay` | events for pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
 mod balance;
 mod disk;
 mod host;
 mod reconcile;
+mod relay;
 mod requests;
 mod settings;
 mod step;
@@ -127,6 +129,7 @@ impl Cluster {
             state: Mutex::default(),
         });
         cluster.pipelines.join(Arc::downgrade(&cluster));
+        relay::start(&cluster).map_err(|error| crate::Error::Cluster(error.to_string()))?;
         for name in cluster.pipelines.failures().into_keys() {
             if is_replica(&cluster.pipelines.directory().join(&name)) {
                 cluster.pipelines.fail(&name, vec![unopened(records.contains_key(&name))]);

@@ -5,9 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::header::LOCATION;
-use axum::http::{HeaderValue, Method, Request, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
+use axum::response::Response;
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 use serde::{Deserialize, Serialize};
@@ -35,6 +34,9 @@ struct ClusterDetails {
     /// Why the server can't reach a part of the cluster now.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<String>,
+    /// What works, but is less safe than it should be.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 /// A server of the cluster.
@@ -98,8 +100,14 @@ struct CopyDetails {
     lag: u64,
     /// All copies, as their servers told by gossip some time ago.
     copies: Vec<OtherCopy>,
+    /// The servers of which a majority must have an event before `quorum` acknowledges it.
+    voters: Vec<String>,
+    /// Why it takes no events.
     #[serde(skip_serializing_if = "Option::is_none")]
     problem: Option<String>,
+    /// What is wrong although it takes events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 /// A copy of a pipeline on one of the servers.
@@ -140,22 +148,28 @@ impl ClusterDetails {
             };
             members.iter().filter_map(copy).collect()
         };
-        let copy = |(name, status): (String, disruptor_cluster::replication::Status)| CopyDetails {
-            copies: copies(&name),
-            name,
-            leader: status.leader,
-            url: status.url,
-            epoch: status.epoch,
-            role: if status.role == Role::Leader { CopyRole::Leader } else { CopyRole::Standby },
-            next: status.next,
-            lag: status.lag,
-            problem: status.problem,
+        let copy = |(name, status): (String, disruptor_cluster::replication::Status)| {
+            let details = cluster.details(&name);
+            CopyDetails {
+                copies: copies(&name),
+                name,
+                leader: status.leader,
+                url: status.url,
+                epoch: status.epoch,
+                role: if status.role == Role::Leader { CopyRole::Leader } else { CopyRole::Standby },
+                next: status.next,
+                lag: status.lag,
+                voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
+                problem: status.problem,
+                warning: details.and_then(|details| details.warning),
+            }
         };
         Self {
             node: cluster.node().to_owned(),
             members: members.iter().map(MemberDetails::of).collect(),
             pipelines: cluster.statuses().into_iter().map(copy).collect(),
             problems: problems.into_iter().chain(cluster.problem()).collect(),
+            warnings: cluster.warnings(),
         }
     }
 }
@@ -216,9 +230,40 @@ pub(super) async fn promote(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let cluster = cluster(&app)?;
+    steer(&app, pipeline, |cluster, name| cluster.promote(name, HANDOVER)).await
+}
+
+/// Continue a pipeline from this server's replica
+///
+/// For a pipeline that has stopped because too few replicas are left, or because they differ. Acknowledged
+/// events that only other replicas have are no longer part of the pipeline afterwards, so call the server
+/// whose events are to stay.
+#[utoipa::path(
+    post,
+    path = "/api/v1/cluster/pipelines/{pipeline}/resolve",
+    tag = "cluster",
+    params(("pipeline" = String, Path, description = "The name of the pipeline")),
+    responses(
+        (status = 200, description = "It takes events again", body = ClusterDetails),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn resolve(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    steer(&app, pipeline, |cluster, name| cluster.resolve(name, HANDOVER)).await
+}
+
+/// Runs a command for a replicated pipeline, and shows the cluster afterwards.
+async fn steer(
+    app: &App,
+    pipeline: String,
+    command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
+) -> Result<Response, Failure> {
+    let cluster = cluster(app)?;
     let (it, name) = (Arc::clone(&cluster), pipeline.clone());
-    match blocking(move || it.promote(&name, HANDOVER)).await? {
+    match blocking(move || command(&it, &name)).await? {
         Some(Ok(())) => Ok(json(StatusCode::OK, &ClusterDetails::of(&cluster))),
         Some(Err(error)) => Err(Failure::later(error.to_string())),
         None => {
@@ -280,39 +325,4 @@ pub(super) async fn leave(State(app): State<Shared>) -> Result<Response, Failure
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
     Ok(json(StatusCode::OK, &ClusterDetails::of(&cluster)))
-}
-
-/// Sends a request that changes a replicated pipeline to the server that leads it. Returns `None` if that is
-/// this one, or the pipeline has no copies.
-pub(super) fn redirect<B>(app: &App, request: &Request<B>) -> Option<Response> {
-    let cluster = app.pipelines.cluster()?;
-    if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) {
-        return None;
-    }
-    // Creating, changing and deleting a pipeline works on every server.
-    let (name, rest) = request.uri().path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
-    let status = cluster.status(name)?;
-    if status.role == Role::Leader {
-        return None;
-    }
-    // Each server numbers its own dead letters, so the leader would take another one.
-    if rest.starts_with("dead/") {
-        let failure = Failure::new(StatusCode::CONFLICT, "only the leader can send its dead letters again")
-            .help(format!("let this server lead with `disruptor cluster promote {name}`, and ask again"));
-        return (request.method() == Method::POST).then(|| failure.into_response());
-    }
-    let path = request.uri().path_and_query().map_or("", |path| path.as_str());
-    let leader = status.leader.filter(|leader| leader != cluster.node());
-    let address = status.url.and_then(|url| HeaderValue::try_from(format!("{url}{path}")).ok());
-    Some(match (leader, address) {
-        (Some(leader), Some(address)) => {
-            let detail = format!("`{leader}` leads the pipeline");
-            let failure = Failure::new(StatusCode::TEMPORARY_REDIRECT, detail)
-                .help("follow the header Location, as `curl -L` does");
-            let mut response = failure.into_response();
-            response.headers_mut().insert(LOCATION, address);
-            response
-        }
-        _ => Failure::later("no server leads the pipeline now").into_response(),
-    })
 }

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
-use disruptor_engine::{DeadLetter, Sequence};
+use disruptor_engine::{DeadLetter, DeadLetters, Sequence};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
@@ -15,8 +15,8 @@ use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::publish::Published;
 use super::read::ReadEvent;
-use super::{Count, Path, Query, Shared, find};
-use crate::letters::{Settlement, dead_letters};
+use super::{Count, Path, Query, Shared, find, find_led, wait_for_notes};
+use crate::letters::{Known, Settlement, dead_letters};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -112,39 +112,67 @@ pub(super) async fn list(
 
 fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, Failure> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
+    hosted.settled.read(&letters, |settled| write_all(&letters, settled, query)).map_err(unreadable)?
+}
+
+fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<Bytes, Failure> {
     let most = query.limit.map_or(MOST, |limit| limit.0.min(MOST));
     let (mut lines, mut count) = (BytesMut::new(), 0);
     let mut writer = Writer::new(Frame::Nothing, false);
     let mut add = |letter: &DeadLetter<'_>| {
-        let done = hosted.settled.find(letter.number).map_err(unreadable)?;
+        let done = settled.find(letter);
         let is_wanted = query.stage.as_ref().is_none_or(|stage| stage == letter.consumer);
         if count < most && is_wanted && (query.done || done.is_none()) {
             write(letter, done, &mut writer, &mut lines);
             count += 1;
         }
-        Ok::<_, Failure>(count < most)
+        count < most
     };
     let from = query.from.map(|from| from.0 as Sequence);
     if query.newest {
         let last = letters.len() as Sequence - 1;
         for number in (0..=from.map_or(last, |from| from.min(last))).rev() {
-            if !letters.get(number, &mut add)?.transpose()?.unwrap_or(false) {
+            if !letters.get(number, &mut add)?.unwrap_or(false) {
                 break;
             }
         }
     } else {
-        let mut result = Ok(true);
-        letters.read(from.unwrap_or(0), |letter| {
-            if matches!(result, Ok(true)) {
-                result = add(letter);
-            }
-        })?;
-        result?;
+        letters.read(from.unwrap_or(0), |letter| _ = add(letter))?;
     }
     Ok(lines.freeze())
 }
 
-/// The file that says which letters are settled can't be used.
+/// A dead letter that a request names.
+struct Named {
+    letters: DeadLetters,
+    stage: String,
+    event: Sequence,
+    settlement: Option<Settlement>,
+}
+
+fn unknown(number: Sequence) -> Failure {
+    Failure::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
+}
+
+impl Named {
+    fn find(hosted: &Hosted, number: Sequence) -> Result<Self, Failure> {
+        let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
+        let found = hosted.settled.read(&letters, |settled| {
+            letters.get(number, |letter| {
+                (letter.consumer.to_owned(), letter.event.sequence, settled.find(letter))
+            })
+        });
+        let (stage, event, settlement) = found.map_err(unreadable)??.ok_or_else(|| unknown(number))?;
+        Ok(Self { letters, stage, event, settlement })
+    }
+
+    fn settle(&self, hosted: &Hosted, settlement: Settlement) -> Result<(), Failure> {
+        let saved = hosted.settled.settle(&self.letters, (&self.stage, self.event), settlement);
+        saved.map_err(|error| Failure::later(format!("cannot save that the letter is settled: {error}")))
+    }
+}
+
+/// What says which letters are settled can't be read.
 fn unreadable(error: std::io::Error) -> Failure {
     Failure::new(StatusCode::INTERNAL_SERVER_ERROR, format!("can't tell which letters are settled: {error}"))
 }
@@ -172,18 +200,16 @@ pub(super) async fn resend(
     Path((pipeline, number)): Path<(String, Sequence)>,
     body: Bytes,
 ) -> Result<Response, Failure> {
-    let hosted = find(&app, &pipeline)?;
-    let unknown =
-        move || Failure::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"));
+    let hosted = find_led(&app, &pipeline)?;
     let publish = move || {
         let answer =
             |sequence, duplicate| Published { sequence, events: 1, duplicate, ..Published::default() };
-        if let Some(Settlement::Sent(sequence)) = hosted.settled.find(number).map_err(unreadable)? {
-            return Ok(answer(sequence, true));
+        let named = Named::find(&hosted, number)?;
+        if let Some(Settlement::Sent(sequence)) = named.settlement {
+            return wait_for_notes(&hosted).map(|()| answer(sequence, true));
         }
         let stream = hosted.pipeline.stream();
-        let letters = dead_letters(stream)?.ok_or_else(unknown)?;
-        let receipt = letters.get(number, |letter| {
+        let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
                 return Ok(letter.send_again(letter.event.message(), &mut stream.publisher())?);
             }
@@ -196,10 +222,10 @@ pub(super) async fn resend(
             let message = letter.event.with_payload(&line).message().json();
             Ok::<_, Failure>(letter.send_again(message, &mut stream.publisher())?)
         })?;
-        let receipt = receipt.ok_or_else(unknown)??;
+        let receipt = receipt.ok_or_else(|| unknown(number))??;
         let sequence = receipt.wait()?;
-        hosted.settled.settle(number, Settlement::Sent(sequence)).map_err(unreadable)?;
-        Ok::<_, Failure>(answer(sequence, !receipt.is_new()))
+        named.settle(&hosted, Settlement::Sent(sequence))?;
+        wait_for_notes(&hosted).map(|()| answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
 }
@@ -225,17 +251,13 @@ pub(super) async fn dismiss(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
 ) -> Result<StatusCode, Failure> {
-    let hosted = find(&app, &pipeline)?;
+    let hosted = find_led(&app, &pipeline)?;
     let dismiss = move || {
-        let letters = dead_letters(hosted.pipeline.stream())?;
-        if !letters.is_some_and(|letters| (0..letters.len() as Sequence).contains(&number)) {
-            let detail = format!("the pipeline has no dead letter {number}");
-            return Err(Failure::new(StatusCode::NOT_FOUND, detail));
+        let named = Named::find(&hosted, number)?;
+        if named.settlement.is_none() {
+            named.settle(&hosted, Settlement::Dismissed)?;
         }
-        if hosted.settled.find(number).map_err(unreadable)?.is_none() {
-            hosted.settled.settle(number, Settlement::Dismissed).map_err(unreadable)?;
-        }
-        Ok(StatusCode::NO_CONTENT)
+        wait_for_notes(&hosted).map(|()| StatusCode::NO_CONTENT)
     };
     blocking(dismiss).await?
 }

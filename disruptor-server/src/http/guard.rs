@@ -11,15 +11,16 @@ use crate::app::{App, Client};
 use crate::auth::{Role, digest};
 use crate::settings::Settings;
 
-/// Checks who sends a request, from where, and how often. Returns the name of the token's holder.
+/// Checks who sends a request, from where, and how often. Returns the name of the token's holder. Without a
+/// `client`, another server has forwarded the request, and has counted it for its real client.
 pub(super) fn check<B>(
     app: &App,
-    client: &Client,
+    client: Option<&Client>,
     request: &Request<B>,
     now: Instant,
 ) -> Result<Option<String>, Failure> {
     let settings = app.settings();
-    if !client.may_call(now, settings.limits.requests) {
+    if let Some(client) = client.filter(|client| !client.may_call(now, settings.limits.requests)) {
         let detail =
             format!("more than {} requests a second came from {}", settings.limits.requests, client.address);
         let help = "put several events into a request";

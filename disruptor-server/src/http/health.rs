@@ -1,6 +1,6 @@
 //! Health, metrics and version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
@@ -8,11 +8,14 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use disruptor_cluster::replication::{Details, Role, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Shared, find};
+use super::{Path, Shared, find, is_replicated};
+use crate::app::App;
+use crate::outages::CLUSTER;
 use crate::pipeline::{PipelineState, PipelineStatus};
 
 /// Whether the server works.
@@ -26,7 +29,7 @@ pub(super) struct Health {
 
 /// Tell whether the server and all its pipelines work
 ///
-/// Needs no token.
+/// Needs no token. A replicated pipeline may be without a leader for three seconds before it counts.
 #[utoipa::path(
     get,
     path = "/health",
@@ -38,20 +41,14 @@ pub(super) struct Health {
     ),
 )]
 pub(super) async fn health(State(app): State<Shared>) -> Response {
-    let failed = app.pipelines.failures().into_iter().map(|(name, problems)| {
-        (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
-    });
-    let unavailable = app.pipelines.list().into_iter().filter_map(|hosted| {
-        let reason = hosted.pipeline.stream().unavailable()?;
-        Some((hosted.pipeline.definition().name.clone(), reason))
-    });
-    let problems: BTreeMap<_, _> = failed.chain(unavailable).collect();
+    let problems: BTreeMap<_, _> = app.outages().0.into_iter().map(|(name, it)| (name, it.reason)).collect();
     if app.settings().tokens.is_empty() {
         return answer(problems);
     }
     // Anybody may ask this. The health of a pipeline needs a token, and has the reason.
-    let hidden = "see the health of the pipeline";
-    answer(problems.into_keys().map(|name| (name, hidden.to_owned())).collect())
+    let hidden =
+        |name: &str| if name == CLUSTER { "see the alerts" } else { "see the health of the pipeline" };
+    answer(problems.keys().map(|name| (name.clone(), hidden(name).to_owned())).collect())
 }
 
 fn answer(problems: BTreeMap<String, String>) -> Response {
@@ -61,7 +58,7 @@ fn answer(problems: BTreeMap<String, String>) -> Response {
 
 /// Tell whether a pipeline works
 ///
-/// It does if it takes events and its stages run.
+/// It does if it takes events and its stages run, here or on the server that leads it.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/health",
@@ -77,11 +74,15 @@ pub(super) async fn pipeline_health(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let status = find(&app, &pipeline)?.pipeline.status();
-    let reason = match status.state {
-        PipelineState::Running => None,
-        PipelineState::Stopped => Some("its stages are stopped".to_owned()),
-        _ => Some(status.problem.unwrap_or_else(|| "it takes no events".to_owned())),
+    let reason = match (app.outages().0.remove(&pipeline), find(&app, &pipeline)) {
+        (Some(outage), _) => Some(outage.reason),
+        (None, Ok(hosted)) => {
+            let is_stopped = hosted.pipeline.status().state == PipelineState::Stopped;
+            is_stopped.then(|| "its stages are stopped".to_owned())
+        }
+        // Its replica is closed for a handover.
+        (None, Err(_)) if is_replicated(&app, &pipeline) => None,
+        (None, Err(failure)) => return Err(failure),
     };
     Ok(answer(reason.map(|reason| (pipeline, reason)).into_iter().collect()))
 }
@@ -134,8 +135,7 @@ pub(super) async fn metrics(State(app): State<Shared>) -> Response {
     let answers = (1..=5)
         .map(|digit| (format!("status=\"{digit}xx\""), counters.answers[digit].load(Ordering::Relaxed)));
     put(&mut text, "disruptor_http_answers_total", "counter", "Answers by status", answers);
-    let statuses: Vec<_> = app.pipelines.list().iter().map(|hosted| hosted.pipeline.status()).collect();
-    put_pipelines(&mut text, &statuses);
+    put_pipelines(&mut text, &app, |_| true);
     text_response(text)
 }
 
@@ -156,8 +156,9 @@ pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
+    find(&app, &pipeline)?;
     let mut text = String::new();
-    put_pipelines(&mut text, &[find(&app, &pipeline)?.pipeline.status()]);
+    put_pipelines(&mut text, &app, |name| name == pipeline);
     Ok(text_response(text))
 }
 
@@ -182,13 +183,19 @@ fn put<L: AsRef<str>, V: std::fmt::Display>(
     }
 }
 
-fn put_pipelines(text: &mut String, pipelines: &[PipelineStatus]) {
+fn put_pipelines(text: &mut String, app: &App, is_wanted: impl Fn(&str) -> bool) {
+    let hosted = app.pipelines.list().into_iter().filter(|it| is_wanted(&it.pipeline.definition().name));
+    let pipelines: &[_] = &hosted.map(|hosted| hosted.pipeline.status()).collect::<Vec<_>>();
     // The names of pipelines and stages have no characters that need escaping.
     let each = |value: fn(&PipelineStatus) -> u64| {
         pipelines.iter().map(move |it| (format!("pipeline=\"{}\"", it.name), value(it)))
     };
     put(text, "disruptor_pipeline_events_total", "counter", "Events on the disk", each(|it| it.events));
-    let takes_events = each(|it| (it.state != PipelineState::Unavailable).into());
+    let outages = app.outages();
+    let unopened = app.pipelines.failures().into_keys().filter(|name| is_wanted(name));
+    let names: BTreeSet<_> = pipelines.iter().map(|it| it.name.clone()).chain(unopened).collect();
+    let takes_events =
+        names.iter().map(|name| (format!("pipeline=\"{name}\""), u8::from(!outages.0.contains_key(name))));
     put(text, "disruptor_pipeline_available", "gauge", "1 while the pipeline takes events", takes_events);
     let stages = |value: fn(&crate::pipeline::StageStatus) -> f64| {
         pipelines.iter().flat_map(move |it| {
@@ -226,4 +233,26 @@ fn put_pipelines(text: &mut String, pipelines: &[PipelineStatus]) {
     );
     let busy = stages(|it| it.busy_for.unwrap_or_default());
     put(text, "disruptor_stage_busy_seconds", "gauge", "Time since the stage began its present event", busy);
+    if let Some(cluster) = app.pipelines.cluster() {
+        let statuses = cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name));
+        let replicas = statuses.filter_map(|(name, status)| Some((cluster.details(&name)?, status, name)));
+        put_replicas(text, &replicas.collect::<Vec<_>>());
+    }
+}
+
+fn put_replicas(text: &mut String, replicas: &[(Details, Status, String)]) {
+    let mut add = |name: &str, kind, help, value: fn(&Details, &Status) -> u64| {
+        let values = replicas
+            .iter()
+            .map(|(details, status, name)| (format!("pipeline=\"{name}\""), value(details, status)));
+        put(text, &format!("disruptor_replication_{name}"), kind, help, values);
+    };
+    add("is_leader", "gauge", "1 while this server leads the pipeline", |_, it| {
+        (it.role == Role::Leader).into()
+    });
+    add("has_leader", "gauge", "1 while this server knows a leader", |_, it| it.leader.is_some().into());
+    add("epoch", "gauge", "Rises with each leader", |_, it| it.epoch);
+    add("lag_events", "gauge", "Events that this server's replica is behind", |_, it| it.lag);
+    add("voters", "gauge", "Replicas that count for the majority", |it, _| it.voters.len() as u64);
+    add("failovers_total", "counter", "Changes of leader that this server has seen", |it, _| it.failovers);
 }

@@ -28,7 +28,8 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tracing::Instrument;
 
-use super::{Shared, cluster, cors, guard, quick};
+use super::forward::{self, Caller, Detour};
+use super::{Shared, cors, guard, quick};
 use crate::app::Client;
 use crate::traces;
 
@@ -119,10 +120,11 @@ where
     let answer = service_fn(|request: Request<Incoming>| {
         // Relaxed: only this connection's task uses it.
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
-        let route = |request: Request<Incoming>| {
-            service.call(request.map(Body::new)).map(|Ok::<_, Infallible>(response)| response)
+        let route = |mut request: Request<Body>| {
+            request.extensions_mut().insert(Caller(client.address));
+            service.call(request).map(|Ok::<_, Infallible>(response)| response)
         };
-        answer(&app, &client, request, Instant::now(), route).map(Ok::<_, Infallible>)
+        answer(&app, &client, request.map(Body::new), Instant::now(), route).map(Ok::<_, Infallible>)
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
@@ -157,16 +159,28 @@ pub(super) async fn answer<B, F>(
     route: impl FnOnce(Request<B>) -> F,
 ) -> Response
 where
+    B: Into<Body>,
     F: Future<Output = Response>,
 {
     let line = app.logs().then(|| format!("{} {}", request.method(), request.uri().path().escape_debug()));
     let (mut holder, mut origin) = (None, None);
-    let mut response = match guard::check(app, client, &request, started) {
+    let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
+    let caller = Caller(forwarded_for.unwrap_or(client.address));
+    let mut response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
         Err(failure) => failure.into_response(),
         Ok(name) => {
             (holder, origin) = (name, request.headers().get(ORIGIN).cloned());
-            match cors::preflight(&request).or_else(|| cluster::redirect(app, &request)) {
-                Some(response) => response,
+            let detour = match cors::preflight(&request) {
+                Some(response) => Some(Detour::Respond(response)),
+                None => forward::detour(app, request.method(), request.uri(), request.headers()).await,
+            };
+            match detour {
+                Some(Detour::Respond(response)) => response,
+                Some(Detour::Forward(leader)) => {
+                    // Boxed, so that the state of all other requests stays small.
+                    let forwarded = Box::pin(leader.forward(app, caller, request.map(Into::into)));
+                    forwarded.await.unwrap_or_else(IntoResponse::into_response)
+                }
                 None => {
                     let span = tracing::info_span!(
                         "request",
@@ -192,7 +206,7 @@ where
     if let Some(line) = line {
         let by = holder.as_deref().unwrap_or("-");
         let ms = started.elapsed().as_secs_f64() * 1e3;
-        app.log(format_args!("{} {by} {line} {status} {ms:.1} ms", client.address));
+        app.log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
     }
     response
 }

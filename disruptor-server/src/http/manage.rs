@@ -12,7 +12,7 @@ use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Query, Shared, find};
+use super::{Path, Query, Shared, find, find_led, wait_for_notes};
 use crate::pipeline::{Definition, Pipeline, PipelineStatus, Problem, StageKinds, Topology};
 use crate::pipelines::{Created, Hosted, Refusal};
 
@@ -137,7 +137,8 @@ pub(super) async fn create(State(app): State<Shared>, body: Bytes) -> Result<Res
     ),
 )]
 pub(super) async fn list(State(app): State<Shared>) -> Response {
-    let list: Vec<_> = app.pipelines.list().iter().map(|hosted| hosted.pipeline.status()).collect();
+    let outages = app.outages();
+    let list: Vec<_> = app.pipelines.list().iter().map(|it| outages.apply(it.pipeline.status())).collect();
     json(StatusCode::OK, &list)
 }
 
@@ -156,7 +157,8 @@ pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    Ok(json(StatusCode::OK, &PipelineDetails::of(&*find(&app, &pipeline)?)?))
+    let details = PipelineDetails::of(&*find(&app, &pipeline)?)?;
+    Ok(json(StatusCode::OK, &PipelineDetails { status: app.outages().apply(details.status), ..details }))
 }
 
 /// Delete a pipeline with its events
@@ -198,17 +200,21 @@ pub(super) async fn start(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let hosted = find(&app, &pipeline)?;
+    let hosted = find_led(&app, &pipeline)?;
     let status = blocking(move || {
-        hosted.pipeline.start();
-        hosted.pipeline.status()
+        hosted
+            .pipeline
+            .start_and_save()
+            .map_err(|error| Failure::later(format!("cannot save the start: {error}")))?;
+        wait_for_notes(&hosted).map(|()| hosted.pipeline.status())
     });
-    Ok(json(StatusCode::OK, &status.await?))
+    Ok(json(StatusCode::OK, &status.await??))
 }
 
 /// Stop the stages of a pipeline
 ///
-/// Clients can still publish and read. The stages continue later where they stopped.
+/// Clients can still publish and read. The stages stay stopped after a restart or a failover, and continue
+/// where they were when they are started.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/stop",
@@ -224,8 +230,16 @@ pub(super) async fn stop(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let hosted = find(&app, &pipeline)?;
-    let (busy, status) = blocking(move || (hosted.pipeline.stop(STOP), hosted.pipeline.status())).await?;
+    let hosted = find_led(&app, &pipeline)?;
+    let stopped = blocking(move || {
+        let busy = hosted.pipeline.stop_and_save(STOP).map_err(|error| {
+            Failure::later(format!(
+                "the stages are stopped, but a restart or a failover would undo that: {error}"
+            ))
+        })?;
+        wait_for_notes(&hosted).map(|()| (busy, hosted.pipeline.status()))
+    });
+    let (busy, status) = stopped.await??;
     Ok(json(if busy.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
 }
 

@@ -5,6 +5,7 @@ mod change;
 mod cluster;
 mod cors;
 mod dead;
+mod forward;
 mod guard;
 mod health;
 mod listen;
@@ -17,6 +18,7 @@ mod read;
 mod watch;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::FromRequestParts;
@@ -24,6 +26,8 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::routing::{get, on};
+use disruptor_cluster::replication::Role;
+use disruptor_engine::PublishError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::OpenApi;
@@ -33,10 +37,14 @@ use utoipa_axum::{PathItemExt, routes};
 use crate::app::App;
 use crate::pipelines::Hosted;
 pub(crate) use agents::Engines;
+pub(crate) use forward::Connections;
 pub(crate) use listen::{Acceptor, acceptor, serve};
 use problem::Failure;
 
 type Shared = Arc<App>;
+
+/// The longest time that a request waits until the replicas have what it has changed.
+const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The description of the API. Its operations come from their functions.
 #[derive(OpenApi)]
@@ -87,6 +95,7 @@ macro_rules! operations {
             [dead::resend, dead::dismiss]
             [cluster::show]
             [cluster::promote]
+            [cluster::resolve]
             [cluster::join]
             [cluster::leave]
             [health::pipeline_health]
@@ -162,6 +171,9 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if let Some(problems) = app.pipelines.failure(name) {
         return Err(Failure::problems(StatusCode::SERVICE_UNAVAILABLE, problems));
     }
+    if is_replicated(app, name) {
+        return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
+    }
     let names: Vec<String> =
         app.pipelines.list().iter().map(|it| it.pipeline.definition().name.clone()).collect();
     let create = "create it with POST /api/v1/disruptor";
@@ -172,6 +184,31 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     };
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .help(help))
+}
+
+/// Returns a pipeline for a change that only its leader may make. A standby gets here if the leader has just
+/// changed, or if the address spells the name with escapes.
+fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+    let hosted = find(app, name)?;
+    match app.pipelines.cluster().and_then(|cluster| cluster.status(name)) {
+        Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
+        _ => Ok(hosted),
+    }
+}
+
+fn is_replicated(app: &App, name: &str) -> bool {
+    app.pipelines.cluster().is_some_and(|cluster| cluster.status(name).is_some())
+}
+
+/// Waits until the next leader would have the notes that a request has saved.
+fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
+    if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
+        return Ok(());
+    }
+    Err(Failure::later(
+        "this server has done it, but the replicas haven't confirmed it, so a failover may undo it",
+    )
+    .help("send the request again"))
 }
 
 /// The query of a request. Unknown parameters are errors, so that nobody waits for one that is misspelt.

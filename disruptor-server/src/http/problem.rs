@@ -107,6 +107,14 @@ impl Failure {
         self
     }
 
+    /// Adds events that the same request has stored in other pipelines.
+    pub(crate) fn stored_before(mut self, events: u64) -> Self {
+        if events > 0 {
+            *self.0.stored.get_or_insert(0) += events;
+        }
+        self
+    }
+
     /// Returns the failure as one line of JSON.
     pub(crate) fn to_line(&self) -> String {
         serde_json::to_string(self).unwrap_or_default() + "\n"

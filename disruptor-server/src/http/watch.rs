@@ -26,7 +26,7 @@ use crate::history::{PipelineHistory, ServerHistory, Span};
     ),
 )]
 pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failure> {
-    let alerts = blocking(move || app.past.alerts(&app.pipelines)).await?;
+    let alerts = blocking(move || app.past.alerts(&app)).await?;
     Ok(json(StatusCode::OK, &alerts))
 }
 

@@ -17,6 +17,7 @@ use glob::Pattern;
 
 use super::feed::{Feed, Stop};
 use super::known::{AllKnown, Listed, base};
+use super::positions::Positions;
 use super::reading::{PART, Reading};
 use super::unpack::unpack;
 use super::{FileInput, Form, Sources};
@@ -38,8 +39,7 @@ pub(super) struct Files {
     input: FileInput,
     /// What the ids of all events begin with.
     id: String,
-    /// Where the positions are stored.
-    place: PathBuf,
+    positions: Positions,
     feed: Feed,
     /// What the input may read. If the user runs the pipeline himself, it ends when it has read everything.
     sources: Sources,
@@ -49,6 +49,8 @@ pub(super) struct Files {
     /// Whether the files were looked at in this run.
     has_looked: bool,
     stored: Instant,
+    /// How many files have a number that a restart and the next leader know.
+    stored_numbers: u64,
     open: BTreeMap<u64, Open>,
     /// What each path had at the last look.
     seen: HashMap<PathBuf, Listed>,
@@ -73,12 +75,12 @@ impl Files {
     pub(super) fn new(
         name: &str,
         input: FileInput,
-        place: PathBuf,
+        positions: Positions,
         stream: &Stream,
         feed: Feed,
         sources: Sources,
     ) -> Self {
-        let (known, problem) = match AllKnown::load(&place) {
+        let (known, problem) = match positions.load() {
             Ok(known) => (known, None),
             Err(problem) => (None, Some(problem)),
         };
@@ -87,13 +89,14 @@ impl Files {
         Self {
             input,
             id: format!("input/{name}"),
-            place,
+            positions,
             feed,
             sources,
             is_first: known.is_none(),
             has_looked: false,
             known: known.unwrap_or_default(),
             stored: Instant::now(),
+            stored_numbers: 0,
             open: BTreeMap::new(),
             seen: HashMap::new(),
             problem,
@@ -170,9 +173,7 @@ impl Files {
     fn store(&mut self) -> Result<(), Stop> {
         self.stored = Instant::now();
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
-        let failed =
-            |error: io::Error| Stop::Wrong(format!("cannot write {}: {error}", self.place.display()));
-        self.known.store(&self.place).map_err(failed)
+        self.positions.store(&self.known)
     }
 
     /// Lists the files that the input reads, the oldest first.
@@ -230,15 +231,17 @@ impl Files {
     /// Reads what is new. Returns whether there was something.
     fn look(&mut self) -> Result<bool, Stop> {
         let listed = self.list()?;
-        let (count, before) = (self.known.files.len(), self.known.present());
+        let before = self.known.present();
         // Files that were rotated before the input existed aren't read, but those that a pattern names are.
         let wanted = Path::new(&self.input.path).file_name().map(|name| name.to_string_lossy().into_owned());
         let reads_all = !self.is_first || wanted.as_deref().is_some_and(has_pattern);
         let is_new = |listed: &Listed| reads_all || Some(&listed.name) == wanted.as_ref();
         let found = self.known.recognize(listed, is_new);
-        if self.known.files.len() != count || self.is_first {
+        if self.known.numbered() != self.stored_numbers || !self.has_looked {
             // The numbers must be stored before events have them in their ids.
             self.store()?;
+            self.positions.wait_for_replicas(&self.feed.progress)?;
+            self.stored_numbers = self.known.numbered();
         }
         for (number, name) in before {
             // An open file can still be read, and others were read to their end at the last look.

@@ -1,10 +1,10 @@
-//! Recognizes files when they are renamed, packed and cut, as log rotation does, and stores how far each is
+//! Recognizes files when they are renamed, packed and cut, as log rotation does, and knows how far each is
 //! read.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use disruptor_engine::Sequence;
@@ -119,35 +119,9 @@ pub(super) struct AllKnown {
 }
 
 impl AllKnown {
-    /// Loads what [`store`](Self::store) has stored, or returns `None` if there is nothing.
-    pub(super) fn load(place: &Path) -> Result<Option<Self>, String> {
-        let failed = |reason: String| {
-            format!(
-                "cannot read {}: {reason}; remove it to read all files from their beginning",
-                place.display()
-            )
-        };
-        match fs::read(place) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(error.to_string())),
-            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string())),
-        }
-    }
-
-    /// Stores everything so that a crash leaves the old or the new state.
-    pub(super) fn store(&self, place: &Path) -> io::Result<()> {
-        let directory = place.parent().expect("the file is in a directory");
-        // Not those above it: the pipeline may have been deleted.
-        match fs::create_dir(directory) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-        let unfinished = place.with_extension("unfinished");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, place)?;
-        File::open(directory)?.sync_all()
+    /// Returns how many files have ever got a number.
+    pub(super) fn numbered(&self) -> u64 {
+        self.next
     }
 
     pub(super) fn get(&mut self, number: u64) -> Option<&mut Known> {

@@ -7,6 +7,7 @@
 //! | `feed`, `reading` | publish them, and tell how far an input is |
 //! | `tcp`, `stdin`, `file` | the inputs |
 //! | `known` | recognizes files when they are renamed, packed and cut |
+//! | `positions` | stores how far files are read |
 //! | `unpack` | gzip and zstd |
 
 mod definition;
@@ -14,6 +15,7 @@ mod feed;
 mod file;
 mod known;
 mod parser;
+mod positions;
 mod reading;
 mod sources;
 mod stdin;
@@ -34,6 +36,7 @@ use utoipa::ToSchema;
 
 pub use definition::{FileInput, Form, InputDefinition, StdinInput, TcpInput};
 use feed::{Feed, Progress};
+use positions::Positions;
 pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
@@ -81,6 +84,7 @@ pub(crate) struct Inputs {
     /// The pipeline's directory, in which they store how far they are.
     directory: PathBuf,
     definitions: BTreeMap<String, InputDefinition>,
+    is_replicated: bool,
     sources: Sources,
     inlet: Inlet,
     running: OnceLock<BTreeMap<String, (&'static str, Arc<Progress>)>>,
@@ -90,10 +94,18 @@ impl Inputs {
     pub(crate) fn new(
         directory: &Path,
         definitions: BTreeMap<String, InputDefinition>,
+        is_replicated: bool,
         sources: Sources,
         inlet: Inlet,
     ) -> Self {
-        Self { directory: directory.to_owned(), definitions, sources, inlet, running: OnceLock::new() }
+        Self {
+            directory: directory.to_owned(),
+            definitions,
+            is_replicated,
+            sources,
+            inlet,
+            running: OnceLock::new(),
+        }
     }
 
     /// Starts the inputs, unless they were started before.
@@ -119,8 +131,8 @@ impl Inputs {
             }
             InputDefinition::Stdin(input) => Box::new(move || stdin::run(input, feed)),
             InputDefinition::File(input) => {
-                let place = self.directory.join("inputs").join(format!("{name}.json"));
-                let files = file::Files::new(name, input, place, stream, feed, self.sources.clone());
+                let positions = Positions::new(&self.directory, name, self.is_replicated.then_some(stream));
+                let files = file::Files::new(name, input, positions, stream, feed, self.sources.clone());
                 Box::new(move || files.run())
             }
         };

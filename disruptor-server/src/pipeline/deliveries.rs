@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::{Event, Message, PublishError, Sequence};
+use serde::{Deserialize, Serialize};
 
 use super::neighbours::Neighbours;
 use super::worker::Failure;
@@ -37,8 +38,9 @@ struct Target {
     last: Sequence,
 }
 
-/// An event that waits for its publication.
-struct Delivery {
+/// An event that waits for its publication. Servers send it to each other, so its fields are a format.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Delivery {
     id: String,
     data: Vec<u8>,
     is_json: bool,
@@ -51,7 +53,7 @@ struct Delivery {
 }
 
 impl Delivery {
-    fn message(&self) -> Message<'_> {
+    pub(crate) fn message(&self) -> Message<'_> {
         let mut message = Message::new(&self.data).id(&self.id).time(self.time).causation(&self.causation);
         let texts = [
             (&self.key, Message::key as fn(_, _) -> _),
@@ -144,7 +146,13 @@ impl Deliveries {
         self.find_targets()?;
         for (name, target) in &mut self.targets {
             let Some(inlet) = target.inlet.as_mut().filter(|_| !target.waiting.is_empty()) else { continue };
-            match inlet.publish(target.waiting.iter().map(Delivery::message)) {
+            let mut published = inlet.publish(target.waiting.iter().map(Delivery::message));
+            if published == Err(InletError::Refused(PublishError::Standby))
+                && let Some(relay) = self.neighbours.relay.get()
+            {
+                published = relay.publish(name, &target.waiting);
+            }
+            match published {
                 Ok(last) => {
                     let first = last + 1 - target.waiting.len() as Sequence;
                     target.first_unstored.get_or_insert(first);

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use ureq::tls::{Certificate, PemItem, parse_pem};
 
 use super::Problem;
-use super::neighbours::Neighbours;
+use super::neighbours::{Neighbours, Relay};
 use super::targets::{Origin, Targets};
+use crate::inlet::Inlet;
 use crate::input::Sources;
 
 /// A stage of the user's own. The server creates it on a thread of its own, and again after a panic.
@@ -209,6 +210,16 @@ impl StageKinds {
     #[must_use]
     pub(crate) fn local(self) -> Self {
         Self { sources: self.sources.local(), ..self }
+    }
+
+    /// Lets stages publish to pipelines that other servers lead.
+    pub(crate) fn relay_through(&self, relay: Box<dyn Relay>) {
+        self.neighbours.relay.set(relay).expect("a server starts once");
+    }
+
+    /// Returns access to a pipeline of this server, or says that there is none.
+    pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
+        self.neighbours.inlet(name)
     }
 
     pub(super) fn own(&self, name: &str) -> Option<&Make> {

@@ -44,7 +44,7 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use disruptor_engine::config::Problem;
@@ -52,11 +52,12 @@ pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
 pub use definition::{Consistency, Defaults, Definition, Example, Producers};
+pub(crate) use deliveries::Delivery;
 pub use examples::{Difference, ExampleResult, try_examples};
 use flow::{Flow, JOURNAL};
 pub use kinds::{Allowed, Stage, StageKinds, Verdict};
 use neighbours::Membership;
-pub(crate) use neighbours::check_together;
+pub(crate) use neighbours::{Relay, check_together};
 use route::Router;
 use running::Stages;
 use simple::Simple;
@@ -67,6 +68,7 @@ pub use view::Reader;
 use view::{Passage, PureStage, View};
 pub(crate) use worker::Latency;
 
+use crate::app::lock;
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
 use crate::input::Inputs;
@@ -77,6 +79,10 @@ const DEFINITION: &str = "pipeline.json";
 
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
+
+/// The note of a stream that says whether an operator has stopped its stages, and its value if so.
+const STAGES_NOTE: &str = "stages";
+const STOPPED: &[u8] = b"stopped";
 
 /// A durable stream with its stages. Each stage runs on its own thread.
 #[derive(Debug)]
@@ -90,6 +96,8 @@ pub struct Pipeline {
     stages: Stages,
     inputs: Inputs,
     turns: Turns,
+    /// Held while the stages and their note change, so that they agree.
+    switch: Mutex<()>,
     /// Lets other pipelines publish to this one.
     _membership: Membership,
 }
@@ -174,7 +182,7 @@ impl Plan {
 
 impl Pipeline {
     /// Creates a pipeline in this directory, or opens the existing one with a new definition. Its stages
-    /// start.
+    /// start, unless they were stopped through the API of a server.
     ///
     /// # Errors
     /// Returns every [`Problem`] of the definition, or the one that keeps the stream from opening.
@@ -187,7 +195,7 @@ impl Pipeline {
         let options = Self::stream_options(&definition, kinds)?;
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
         let pipeline = Self::with_stream(directory, definition, kinds, stream)?;
-        pipeline.start();
+        pipeline.resume();
         Ok(pipeline)
     }
 
@@ -221,7 +229,7 @@ impl Pipeline {
         // Examples bring their own events.
         let inputs = if kinds.is_trial { BTreeMap::new() } else { definition.inputs.clone() };
         Ok(Self {
-            inputs: Inputs::new(directory, inputs, kinds.sources.clone(), inlet),
+            inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
             definition,
             stream,
@@ -229,6 +237,7 @@ impl Pipeline {
             plan,
             stages,
             turns,
+            switch: Mutex::default(),
             _membership: membership,
         })
     }
@@ -342,7 +351,10 @@ impl Pipeline {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
             Some(_) => PipelineState::Unavailable,
-            None if self.stages.is_stopped() => PipelineState::Stopped,
+            // Stages that never ran here are those of a standby, or were stopped before.
+            None if self.stages.is_stopped().unwrap_or_else(|| self.is_stop_saved()) => {
+                PipelineState::Stopped
+            }
             None => PipelineState::Running,
         };
         PipelineStatus {
@@ -376,6 +388,39 @@ impl Pipeline {
     /// the names of the stages that are still handling an event.
     pub fn stop(&self, limit: Duration) -> Vec<String> {
         self.stages.stop(limit)
+    }
+
+    /// Starts the inputs, and the stages unless an operator has stopped them.
+    pub(crate) fn resume(&self) {
+        let _switch = lock(&self.switch);
+        self.inputs.start(&self.stream);
+        if !self.is_stop_saved() {
+            self.stages.start(&self.stream);
+        }
+    }
+
+    /// Starts the stages for an operator, also after a restart and at the next leader.
+    pub(crate) fn start_and_save(&self) -> Result<(), Error> {
+        let _switch = lock(&self.switch);
+        if self.is_stop_saved() {
+            self.stream.save_note(STAGES_NOTE, b"running")?;
+        }
+        self.start();
+        Ok(())
+    }
+
+    /// Stops the stages for an operator, also after a restart and at the next leader. They stop here even if
+    /// that can't be saved: they may be what fills the disk.
+    pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
+        let _switch = lock(&self.switch);
+        let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
+        let busy = self.stop(limit);
+        saved.map(|()| busy)
+    }
+
+    /// A note that can't be read counts as a stop: that shows as an alert, and a start replaces it.
+    fn is_stop_saved(&self) -> bool {
+        self.stream.note(STAGES_NOTE).map_or(true, |note| note.as_deref() == Some(STOPPED))
     }
 
     /// Ends the inputs for good, before the stream is closed or another server takes it over.

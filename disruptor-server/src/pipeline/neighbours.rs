@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use disruptor_engine::Sequence;
 use disruptor_engine::config::closest;
 
-use super::{Definition, Problem};
-use crate::inlet::Inlet;
+use super::{Definition, Delivery, Problem};
+use crate::inlet::{Inlet, InletError};
 
 /// All pipelines that were created with the same [`StageKinds`](super::StageKinds).
 #[derive(Debug, Default)]
@@ -15,6 +16,13 @@ pub(super) struct Neighbours {
     open: Mutex<BTreeMap<String, Neighbour>>,
     /// Tells pipelines apart that have the same name after each other.
     count: AtomicU64,
+    pub(super) relay: OnceLock<Box<dyn Relay>>,
+}
+
+/// Publishes to pipelines that other servers lead.
+pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
+    /// As [`Inlet::publish`], but the sequences needn't be consecutive, and an error may leave some published.
+    fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;
 }
 
 #[derive(Debug)]

@@ -129,11 +129,13 @@ impl Stages {
         }
     }
 
-    /// Whether there are stages, and all are told to stop.
-    pub(super) fn is_stopped(&self) -> bool {
-        let is_stopped =
-            |stage: &Stage| stage.running().as_ref().is_none_or(|running| running.stopper.is_stopped());
-        !self.stages.is_empty() && self.stages.iter().all(is_stopped)
+    /// Whether there are stages, and all are told to stop. Returns `None` if they were never started.
+    pub(super) fn is_stopped(&self) -> Option<bool> {
+        let mut is_stopped = !self.stages.is_empty();
+        for stage in &self.stages {
+            is_stopped &= stage.running().as_ref()?.stopper.is_stopped();
+        }
+        Some(is_stopped)
     }
 
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {

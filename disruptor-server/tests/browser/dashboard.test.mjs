@@ -304,7 +304,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.see("#copies tr", "node-0");
       await tab.click("#copies a", "orders");
       await tab.see("#copy", "This is a copy. node-0 leads the pipeline");
-      // Its stages are stopped, as they should be.
+      // Its stages don't run here, which is no problem.
       assert.deepEqual(await tab.texts(ALERTS), []);
       await tab.click("#cluster-link");
       await tab.click("#copies button", "Lead it here");

@@ -139,6 +139,7 @@ impl Client {
                 Some(node) => Answer::Redirected(node),
                 None => Answer::Wrong(format!("307 to `{location}`, which is none of the nodes")),
             },
+            502 => Answer::Unknown,
             503 => Answer::Refused,
             _ => Answer::Wrong(format!("{status}: {text}")),
         }

@@ -1,0 +1,66 @@
+//! Requests from one node to another, through the NATS servers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{Request, RequestErrorKind};
+use futures_util::StreamExt;
+
+use crate::{Cluster, Error};
+
+impl Cluster {
+    /// Answers the [requests](Self::request) that other nodes send to this one, until the cluster is dropped.
+    /// `respond` may block, and several calls may run at a time. Whoever may publish to the cluster's subjects
+    /// in NATS can send a request.
+    ///
+    /// # Errors
+    /// Returns [`Error::Nats`] if the connection is closed for good.
+    pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) -> Result<(), Error> {
+        let (client, respond) = (self.client().clone(), Arc::new(respond));
+        let subscribed = client.subscribe(self.request_subject(&self.settings().node));
+        let subscribed = self.runtime().block_on(subscribed);
+        let mut requests = subscribed.map_err(|error| Error::nats("listen to other nodes", error))?;
+        self.runtime().spawn(async move {
+            while let Some(request) = requests.next().await {
+                let Some(reply) = request.reply else { continue };
+                let (client, respond) = (client.clone(), Arc::clone(&respond));
+                tokio::spawn(async move {
+                    // Without a response, the other node runs into its timeout.
+                    if let Ok(response) = tokio::task::spawn_blocking(move || respond(&request.payload)).await
+                    {
+                        let _ = client.publish(reply, response.into()).await;
+                    }
+                });
+            }
+        });
+        Ok(())
+    }
+
+    /// Sends a request to the node with this name, and waits for its response. Returns `None` if no such node
+    /// [serves](Self::serve) requests.
+    ///
+    /// # Errors
+    /// Returns [`Error::Nats`] if the request has more than [`max_request_bytes`](Self::max_request_bytes), or
+    /// after the timeout. The node may have got the request nevertheless.
+    pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
+        let request = Request::new().payload(request.into()).timeout(None);
+        let sent = self.client().send_request(self.request_subject(node), request);
+        // The client's own timeout doesn't cover the wait for room in its queue.
+        let response = self.runtime().block_on(async { tokio::time::timeout(timeout, sent).await });
+        match response.map_err(|error| Error::nats("reach another node", error))? {
+            Ok(response) => Ok(Some(response.payload.into())),
+            Err(error) if error.kind() == RequestErrorKind::NoResponders => Ok(None),
+            Err(error) => Err(Error::nats("reach another node", error)),
+        }
+    }
+
+    /// Returns the size of the largest request or response that the NATS servers carry.
+    #[must_use]
+    pub fn max_request_bytes(&self) -> usize {
+        self.client().max_payload()
+    }
+
+    fn request_subject(&self, node: &str) -> String {
+        format!("disruptor.{}.{node}.node-request", self.settings().cluster)
+    }
+}

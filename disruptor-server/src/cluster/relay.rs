@@ -1,0 +1,90 @@
+//! Carries the events of `route` and `exec` stages to the server that leads their target.
+//!
+//! They go through NATS and not over HTTP, because no client's token stands behind them. Whoever may publish
+//! there can change pipelines anyway.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use disruptor_engine::Sequence;
+
+use super::Cluster;
+use crate::inlet::InletError;
+use crate::pipeline::{Delivery, Relay};
+
+/// The time after which a stage sends its events again. Their ids keep them from arriving twice.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The first byte of a request. The name of the pipeline and its events follow, each in postcard.
+const FORMAT: u8 = 1;
+
+/// The sequence of the last event, or why there is none and whether a retry is useless.
+type Response = Result<Sequence, (String, bool)>;
+
+/// Lets this server's stages publish to other servers, and theirs to this one.
+pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
+    cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(cluster)));
+    let pipelines = Arc::downgrade(&cluster.pipelines);
+    cluster.nats.serve(move |request| {
+        let publish = || -> Response {
+            let unknown = || ("it can't read the request; run the same version on both".to_owned(), false);
+            let (name, events) = decode(request).ok_or_else(unknown)?;
+            let pipelines = pipelines.upgrade().ok_or(("it stops".to_owned(), false))?;
+            let mut inlet = pipelines.kinds().inlet(name).map_err(|reason| (reason, false))?;
+            let published = inlet.publish(events.iter().map(Delivery::message));
+            published.map_err(|error| (error.to_string(), error.is_lasting()))
+        };
+        encode(&publish(), Vec::new())
+    })
+}
+
+impl Relay for Weak<Cluster> {
+    fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
+        let retry = |reason: String| InletError::Remote { reason, is_lasting: false };
+        let cluster = self.upgrade().ok_or_else(|| retry("the server stops".to_owned()))?;
+        let leader = cluster.status(pipeline).and_then(|status| status.leader);
+        let leader = leader.ok_or_else(|| retry("no server leads it now".to_owned()))?;
+        let mut last = -1;
+        for request in requests(pipeline, events, cluster.nats.max_request_bytes()) {
+            let response = cluster.nats.request(&leader, request, TIMEOUT);
+            let response = response.map_err(|error| retry(error.to_string()))?.ok_or_else(|| {
+                retry(format!("its leader `{leader}` is down, or has an older version that must be upgraded"))
+            })?;
+            let response: Response = postcard::from_bytes(&response)
+                .map_err(|error| retry(format!("the response of its leader `{leader}` is wrong: {error}")))?;
+            last = response.map_err(|(reason, is_lasting)| InletError::Remote {
+                reason: format!("at its leader `{leader}`: {reason}"),
+                is_lasting,
+            })?;
+        }
+        Ok(last)
+    }
+}
+
+/// Divides events among requests of at most `max_bytes`. A larger event gets a request of its own.
+fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
+    let mut requests: Vec<Vec<u8>> = Vec::new();
+    for event in events {
+        let event = encode(event, Vec::new());
+        match requests.last_mut().filter(|last| last.len() + event.len() <= max_bytes) {
+            Some(last) => last.extend(event),
+            None => requests.push([encode(&pipeline, vec![FORMAT]), event].concat()),
+        }
+    }
+    requests
+}
+
+fn encode(value: &impl serde::Serialize, into: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, into).expect("memory is the only limit")
+}
+
+fn decode(request: &[u8]) -> Option<(&str, Vec<Delivery>)> {
+    let (pipeline, mut rest) = postcard::take_from_bytes(request.strip_prefix(&[FORMAT])?).ok()?;
+    let mut events = Vec::new();
+    while !rest.is_empty() {
+        let (event, after) = postcard::take_from_bytes(rest).ok()?;
+        events.push(event);
+        rest = after;
+    }
+    Some((pipeline, events))
+}

@@ -1,0 +1,354 @@
+//! Sends requests that only a pipeline's leader can serve to that server, with the caller's token.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::http::header::{
+    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use disruptor_cluster::replication::{Role, Status};
+use futures_util::StreamExt;
+use http_body_util::BodyExt;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use super::Shared;
+use super::problem::Failure;
+use crate::app::{App, lock};
+use crate::cluster::Cluster;
+
+/// Marks a forwarded request, and has the address of its client.
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-for");
+
+/// The headers that the leader gets. `Origin` and `Host` are about this server, which has checked them.
+const REQUEST_HEADERS: [HeaderName; 7] = [
+    ACCEPT,
+    AUTHORIZATION,
+    CONTENT_ENCODING,
+    CONTENT_TYPE,
+    HeaderName::from_static("idempotency-key"),
+    HeaderName::from_static("traceparent"),
+    HeaderName::from_static("tracestate"),
+];
+
+/// The headers that the client gets. The others are about the connection to the leader.
+const RESPONSE_HEADERS: [HeaderName; 4] = [ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
+
+/// A leader that takes longer to accept a connection is about to be replaced.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Far below the default of `limits.pause`, so that the leader doesn't close a connection as it is reused.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a request that waits looks whether its server still leads.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time that a former leader has to answer what it has taken.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a request waits for a handover, or for a pipeline that another server has just created. Both take
+/// less than the second after which a client would come again.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often it looks meanwhile.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The connections to other servers.
+#[derive(Default)]
+pub(crate) struct Connections(Mutex<Option<Pool>>);
+
+type Pool = Client<HttpsConnector<HttpConnector>, Body>;
+
+impl Connections {
+    /// Makes the next request read the certificates again.
+    pub(crate) fn reset(&self) {
+        *lock(&self.0) = None;
+    }
+
+    fn pool(&self, cluster: &Cluster) -> Result<Pool, Failure> {
+        let mut pool = lock(&self.0);
+        if let Some(pool) = &*pool {
+            return Ok(pool.clone());
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        let connector = HttpsConnector::from((tcp, tls(cluster.ca_file())?));
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
+        Ok(pool.insert(builder.build(connector)).clone())
+    }
+}
+
+/// Trusts Mozilla's authorities and those in `ca_file`.
+fn tls(ca_file: Option<&Path>) -> Result<rustls::ClientConfig, Failure> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().cloned());
+    if let Some(path) = ca_file {
+        let failed = |error: &dyn Error| {
+            Failure::later(format!("cannot use the certificates in {}: {error}", path.display()))
+                .help("let `server.cluster.ca_file` name a file in PEM format")
+        };
+        for certificate in CertificateDer::pem_file_iter(path).map_err(|error| failed(&error))? {
+            roots.add(certificate.map_err(|error| failed(&error))?).map_err(|error| failed(&error))?;
+        }
+    }
+    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Ok(builder.expect("ring has them").with_root_certificates(roots).with_no_client_auth())
+}
+
+/// The address of the client that has sent a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Caller(pub(super) IpAddr);
+
+/// Returns the client for which a request says that it is forwarded.
+pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
+    headers.get(FORWARDED_FOR)?.to_str().ok()?.parse().ok()
+}
+
+/// Another server, which leads a pipeline.
+pub(super) struct Leader {
+    cluster: Arc<Cluster>,
+    pipeline: String,
+    node: String,
+    url: String,
+}
+
+/// What a standby does with a request that is for the leader.
+pub(super) enum Detour {
+    Forward(Leader),
+    Respond(Response),
+}
+
+/// Decides where a request goes. Returns `None` if this server serves it.
+pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<Detour> {
+    // Creating, changing and deleting a pipeline works on every server.
+    let (name, rest) = uri.path().strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
+    // Servers may number dead letters differently, so clients always get the leader's numbers.
+    let is_letter = rest == "dead" || rest.starts_with("dead/");
+    let reads = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+    if reads && !is_letter {
+        return None;
+    }
+    Some(match Leader::find(app, name, headers).await.transpose()? {
+        Err(_) if reads => return None,
+        Err(failure) => Detour::Respond(failure.into_response()),
+        Ok(leader) if leader.cluster.redirects() && !is_letter => {
+            Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response))
+        }
+        Ok(leader) => Detour::Forward(leader),
+    })
+}
+
+/// Returns the status of a replicated pipeline, after a short wait if its leader is about to be known.
+async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
+    let mut deadline = None;
+    loop {
+        let status = cluster.status(pipeline);
+        let is_known = match &status {
+            Some(Status { role: Role::Leader, .. } | Status { problem: Some(_), .. }) => true,
+            Some(status) => status.leader.as_ref().is_some_and(|leader| leader != cluster.node()),
+            None => app.pipelines.get(pipeline).is_some(),
+        };
+        if is_known || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
+            return status;
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+}
+
+impl Leader {
+    /// Finds the server to which a request with these headers goes. Returns `None` if this server leads the
+    /// pipeline, or that isn't replicated.
+    pub(super) async fn find(
+        app: &App,
+        pipeline: &str,
+        headers: &HeaderMap,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(cluster) = app.pipelines.cluster() else { return Ok(None) };
+        let Some(status) =
+            wait_for_status(app, &cluster, pipeline).await.filter(|status| status.role != Role::Leader)
+        else {
+            return Ok(None);
+        };
+        let (Some(node), Some(url)) = (status.leader.filter(|node| node != cluster.node()), status.url)
+        else {
+            let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+            return Err(Failure::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
+        };
+        // While servers disagree about the leader, a request could go round in a circle.
+        if headers.contains_key(FORWARDED_FOR) {
+            let here = cluster.node();
+            let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
+            let help = "try again; if this lasts, give each server its own address in `server.cluster.url`";
+            return Err(Failure::later(detail).help(help));
+        }
+        let url = reachable(&url, || {
+            let members = cluster.membership.members();
+            members.iter().find(|member| member.name == node).map(|member| member.address.ip())
+        });
+        Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url }))
+    }
+
+    /// Returns the leader's address for what a request asks for here.
+    fn address(&self, target: &Uri) -> Result<Uri, Failure> {
+        let path = target.path_and_query().map_or("", |path| path.as_str());
+        format!("{}{path}", self.url).parse().map_err(|error| {
+            Failure::later(format!("the address of the leader `{}` is wrong: {error}", self.node))
+                .help("correct `server.cluster.url` on that server")
+        })
+    }
+
+    fn redirect(&self, target: &Uri) -> Result<Response, Failure> {
+        let address = HeaderValue::try_from(self.address(target)?.to_string()).expect("a URI is a value");
+        let failure =
+            Failure::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
+                .help("send the request to the address in the header Location, with your token");
+        Ok(([(LOCATION, address)], failure).into_response())
+    }
+
+    /// Sends a request to the leader, and returns its response. Both bodies may be streams.
+    pub(super) async fn forward(
+        self,
+        app: &Shared,
+        caller: Caller,
+        mut request: Request<Body>,
+    ) -> Result<Response, Failure> {
+        let (node, address) = (self.node.clone(), self.address(request.uri())?);
+        let mut headers = only(request.headers(), &REQUEST_HEADERS);
+        let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
+        if is_downgrade && headers.contains_key(AUTHORIZATION) {
+            let detail = format!("the leader `{node}` has no HTTPS, so your token isn't sent there");
+            return Err(Failure::later(detail).help("set `server.tls` on all servers of the cluster"));
+        }
+        headers.insert(FORWARDED_FOR, HeaderValue::try_from(caller.0.to_string()).expect("it is ASCII"));
+        (*request.uri_mut(), *request.headers_mut()) = (address, headers);
+        *request.version_mut() = axum::http::Version::HTTP_11;
+
+        let sent = app.connections.pool(&self.cluster)?.request(request);
+        let mut abandoned = Box::pin(self.abandoned(Arc::clone(app)));
+        let response = tokio::select! {
+            biased;
+            response = sent => response.map_err(|error| {
+                if error.is_connect() { unreachable(&node, &error) } else { unanswered(&node, &cause(&error)) }
+            })?,
+            reason = &mut abandoned => return Err(unanswered(&node, reason)),
+        };
+        if response.status() == StatusCode::TEMPORARY_REDIRECT {
+            // An older version that has just handed over.
+            return Err(Failure::later(format!("`{node}` no longer leads the pipeline")));
+        }
+        let (status, headers) = (response.status(), only(response.headers(), &RESPONSE_HEADERS));
+        let body = response.into_body();
+        let body = if body.size_hint().exact().is_some() {
+            let whole = tokio::select! {
+                biased;
+                whole = body.collect() => whole.map_err(|error| unanswered(&node, &cause(&error)))?,
+                reason = abandoned => return Err(unanswered(&node, reason)),
+            };
+            Body::from(whole.to_bytes())
+        } else {
+            // Acknowledgements of lines. As at the leader, an error is their last line.
+            let begin = Some((body.into_data_stream(), abandoned, node));
+            Body::from_stream(futures_util::stream::unfold(begin, async |state| {
+                let (mut lines, mut abandoned, node) = state?;
+                let next = tokio::select! {
+                    biased;
+                    reason = &mut abandoned => Err(reason.to_owned()),
+                    next = lines.next() => next?.map_err(|error| cause(&error)),
+                };
+                Some(match next {
+                    Ok(line) => (Ok::<_, Infallible>(line), Some((lines, abandoned, node))),
+                    Err(reason) => (Ok(Bytes::from(unanswered(&node, &reason).to_line())), None),
+                })
+            }))
+        };
+        let mut response = Response::new(body);
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
+    }
+
+    /// Ends when a response is no longer worth waiting for, with the reason. A timeout can't tell that: streams
+    /// of lines may last for ever, and a machine without power closes no connection.
+    async fn abandoned(self, app: Shared) -> &'static str {
+        let reason = loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if app.is_stopping() {
+                break "this server stops";
+            }
+            let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
+            if leader.as_ref() != Some(&self.node) {
+                break "it no longer leads the pipeline";
+            }
+        };
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+        reason
+    }
+}
+
+/// Returns a server's address for others. One that listens on all its addresses is at that of its gossip.
+fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
+    let url = url.trim_end_matches('/');
+    let any = ["//0.0.0.0:", "//[::]:"].into_iter().find(|any| url.contains(any));
+    match any.and_then(|any| Some((any, gossip()?))) {
+        Some((any, IpAddr::V4(host))) => url.replacen(any, &format!("//{host}:"), 1),
+        Some((any, IpAddr::V6(host))) => url.replacen(any, &format!("//[{host}]:"), 1),
+        None => url.to_owned(),
+    }
+}
+
+fn only(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
+    let kept = headers.iter().filter(|(name, _)| names.contains(name));
+    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Returns the innermost error. The others only name the layers of the client.
+fn cause(error: &(dyn Error + 'static)) -> String {
+    std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+}
+
+/// Nothing was sent, so the client can repeat any request.
+fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
+    let reason = cause(error);
+    let help = if reason.contains("certificate") {
+        "its certificate must name the host in its `server.cluster.url`, and a private authority must be in \
+         `server.cluster.ca_file`"
+    } else {
+        "try again; if this lasts, see that this server reaches the leader's `server.cluster.url`"
+    };
+    Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
+}
+
+/// The request may have had its effect. Clients repeat a 503 blindly, so this is a 502.
+fn unanswered(node: &str, reason: &str) -> Failure {
+    Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
+        .help("the request may have had its effect; send it again with the same Idempotency-Key")
+        .retry(Duration::from_secs(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_that_listens_everywhere_is_called_at_the_address_of_its_gossip() {
+        let at = |url, gossip: &str| reachable(url, || gossip.parse().ok());
+        assert_eq!(at("http://0.0.0.0:8080", "10.0.0.2"), "http://10.0.0.2:8080");
+        assert_eq!(at("https://[::]:8080", "fd00::2"), "https://[fd00::2]:8080");
+        assert_eq!(at("http://10.0.0.0:8080/", "10.0.0.2"), "http://10.0.0.0:8080");
+    }
+}

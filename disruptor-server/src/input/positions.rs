@@ -1,0 +1,98 @@
+//! Stores how far the files of an input are read.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use disruptor_engine::Stream;
+
+use super::feed::{Progress, Stop};
+use super::known::AllKnown;
+use crate::auth::digest;
+
+/// How often an input that waits for the replicas looks whether it should stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Where the positions of an input are: in a file, or in a note of a replicated stream, so that the next leader
+/// has them.
+pub(super) struct Positions {
+    /// A replicated pipeline has this file from when it was local, or from an earlier version.
+    file: PathBuf,
+    note: Option<(Stream, String)>,
+}
+
+impl Positions {
+    /// `directory` is that of the pipeline.
+    pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
+        // An input's name may be longer than that of a note.
+        let name = || format!("input-{}", &digest(input.as_bytes())[..32]);
+        Self {
+            file: directory.join("inputs").join(format!("{input}.json")),
+            note: replicated.map(|stream| (stream.clone(), name())),
+        }
+    }
+
+    /// Loads what [`store`](Self::store) has stored, or returns `None` if there is nothing.
+    pub(super) fn load(&self) -> Result<Option<AllKnown>, String> {
+        if let Some((stream, name)) = &self.note {
+            let failed = |reason: String| {
+                format!("cannot read the positions: {reason}; rename the input to read all files again")
+            };
+            if let Some(text) = stream.note(name).map_err(|error| failed(error.to_string()))? {
+                return serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string()));
+            }
+        }
+        let failed = |reason: String| {
+            let file = self.file.display();
+            format!("cannot read {file}: {reason}; remove it to read all files from their beginning")
+        };
+        match fs::read(&self.file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed(error.to_string())),
+            Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed(error.to_string())),
+        }
+    }
+
+    /// Stores everything so that a crash leaves the old or the new state.
+    pub(super) fn store(&self, known: &AllKnown) -> Result<(), Stop> {
+        let text = serde_json::to_vec(known).expect("it has only texts as keys");
+        let stored = match &self.note {
+            Some((stream, name)) => {
+                stream.save_note(name, &text).map_err(|error| format!("cannot store the positions: {error}"))
+            }
+            None => {
+                self.write(&text).map_err(|error| format!("cannot write {}: {error}", self.file.display()))
+            }
+        };
+        stored.map_err(Stop::Wrong)
+    }
+
+    /// Waits until the next leader would have what is stored.
+    pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
+        let Some((stream, _)) = &self.note else { return Ok(()) };
+        while !stream.wait_for_notes(POLL_INTERVAL) {
+            if progress.sleep(POLL_INTERVAL) {
+                return Err(Stop::Asked);
+            }
+        }
+        // The note comes first, so a file that stays does no harm to this pipeline.
+        let _ = fs::remove_file(&self.file);
+        Ok(())
+    }
+
+    fn write(&self, text: &[u8]) -> io::Result<()> {
+        let directory = self.file.parent().expect("the file is in a directory");
+        // Not those above it: the pipeline may have been deleted.
+        match fs::create_dir(directory) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        let unfinished = self.file.with_extension("unfinished");
+        let mut file = File::create(&unfinished)?;
+        file.write_all(text)?;
+        file.sync_all()?;
+        fs::rename(&unfinished, &self.file)?;
+        File::open(directory)?.sync_all()
+    }
+}

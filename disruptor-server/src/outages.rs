@@ -1,0 +1,141 @@
+//! Decides which pipelines take no events at this server. Health, states, metrics and alerts all ask here, so
+//! that they agree.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use crate::app::lock;
+use crate::pipeline::{PipelineState, PipelineStatus};
+use crate::pipelines::Pipelines;
+
+/// A replicated pipeline may be without a leader for this long: twice the default lease. A load balancer would
+/// otherwise drop all servers at once in every handover.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// Stands for all replicated pipelines while the server can't learn their names. No pipeline has this name.
+pub(crate) const CLUSTER: &str = "(cluster)";
+
+/// Why a pipeline takes no events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Outage {
+    pub(crate) cause: Cause,
+    pub(crate) reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Unopened,
+    Journal,
+    Replication,
+}
+
+/// The pipelines that take no events, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Outages(pub(crate) BTreeMap<String, Outage>);
+
+impl Outages {
+    /// Adds to a pipeline's status what only the server knows.
+    pub(crate) fn apply(&self, status: PipelineStatus) -> PipelineStatus {
+        let Some(outage) = self.0.get(&status.name) else { return status };
+        PipelineStatus { state: PipelineState::Unavailable, problem: Some(outage.reason.clone()), ..status }
+    }
+}
+
+/// Remembers since when replicated pipelines don't work.
+#[derive(Debug, Default)]
+pub(crate) struct Detector {
+    /// When the grace of each ends, or `None` while it works. There is no map before the first look.
+    deadlines: Mutex<Option<BTreeMap<String, Option<Instant>>>>,
+}
+
+impl Detector {
+    /// Returns the present outages. The grace counts from the first call that sees a problem, so a server of a
+    /// cluster calls this often.
+    pub(crate) fn look(&self, pipelines: &Pipelines) -> Outages {
+        let mut replicated = BTreeMap::new();
+        if let Some(cluster) = pipelines.cluster() {
+            for (name, status) in cluster.statuses() {
+                let is_available = cluster.details(&name).is_some_and(|details| details.is_available);
+                let reason = match status.leader {
+                    _ if is_available => None,
+                    Some(leader) => Some(format!("this replica doesn't follow its leader `{leader}` yet")),
+                    None => Some("no server leads it".to_owned()),
+                };
+                replicated.insert(name, status.problem.or(reason));
+            }
+            if replicated.is_empty() {
+                replicated.insert(CLUSTER.to_owned(), cluster.problem());
+            }
+        }
+        let unopened = pipelines.failures().into_iter().map(|(name, problems)| {
+            (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
+        });
+        let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
+        for hosted in pipelines.list() {
+            if let Some(reason) = hosted.pipeline.stream().unavailable() {
+                let name = hosted.pipeline.definition().name.clone();
+                outages.0.insert(name, Outage { cause: Cause::Journal, reason });
+            }
+        }
+        outages
+    }
+
+    /// Leaves out the problems of replicated pipelines that are still within their grace.
+    fn judge(
+        &self,
+        mut replicated: BTreeMap<String, Option<String>>,
+        unopened: BTreeMap<String, String>,
+        now: Instant,
+    ) -> Outages {
+        let mut deadlines = lock(&self.deadlines);
+        // A server that has just started gets no requests before it works.
+        let grace = if deadlines.is_some() { GRACE } else { Duration::ZERO };
+        let before = deadlines.take().unwrap_or_default();
+        let (deadlines, mut outages) = (deadlines.insert(BTreeMap::new()), BTreeMap::new());
+        for (name, reason) in unopened {
+            // A replica is closed for a moment whenever its leader or its definition changes.
+            if replicated.contains_key(&name) || before.contains_key(&name) {
+                replicated.entry(name).or_default().get_or_insert(reason);
+            } else {
+                outages.insert(name, Outage { cause: Cause::Unopened, reason });
+            }
+        }
+        for (name, reason) in replicated {
+            let known = before.get(&name).copied().flatten();
+            let deadline = reason.is_some().then(|| known.unwrap_or(now + grace));
+            if let Some(reason) = reason.filter(|_| deadline <= Some(now)) {
+                outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
+            }
+            deadlines.insert(name, deadline);
+        }
+        Outages(outages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replicated_pipeline_is_out_at_the_start_and_after_its_grace_but_not_in_a_handover() {
+        let (detector, start) = (Detector::default(), Instant::now());
+        let look = |seconds, problem: Option<&str>, unopened: &[&str]| {
+            let replicated = BTreeMap::from([("orders".to_owned(), problem.map(str::to_owned))]);
+            let unopened = unopened.iter().map(|name| ((*name).to_owned(), "closed".to_owned())).collect();
+            let outages = detector.judge(replicated, unopened, start + Duration::from_secs(seconds));
+            outages
+                .0
+                .into_iter()
+                .map(|(name, outage)| format!("{name}: {}", outage.reason))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(look(0, Some("no leader"), &[]), ["orders: no leader"]);
+        assert!(look(1, None, &[]).is_empty());
+        assert_eq!(look(2, None, &["local", "orders"]), ["local: closed"]);
+        assert!(look(3, None, &[]).is_empty());
+        assert!(look(10, Some("no leader"), &[]).is_empty());
+        assert!(look(12, None, &["orders"]).is_empty());
+        assert_eq!(look(13, Some("no NATS"), &["orders"]), ["orders: no NATS"]);
+    }
+}
