@@ -42,6 +42,26 @@ fn a_lost_list_is_restored_even_if_a_blank_server_declares_first() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_blank_server_waits_for_the_events_that_the_list_tells_of() {
+    within("a blank server waits", || {
+        let nats = Nats::start();
+        let mut a = Node::start("a", &nats);
+        a.create("trades", "1");
+        // A request makes the list current.
+        a.run(&["pipeline", "create", "trades", "--consistency", "quorum"]);
+        let [log] = log_of(a.saved_id("trades"));
+        a.kill();
+        assert_eq!(nats.request(&format!("$JS.API.STREAM.DELETE.{log}"), "", "")["success"], true);
+        let blank = Node::start("b", &nats);
+        blank.wait_for_problem("lacks events");
+
+        a.resume();
+        blank.wait_for_events("trades", &["1"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn a_rollback_undoes_neither_a_change_nor_a_deletion() {
     within("a rollback undoes nothing", || {
         let mut nats = Nats::start();

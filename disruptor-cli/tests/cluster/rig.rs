@@ -203,6 +203,16 @@ impl Node {
         });
     }
 
+    /// Waits until the server says that its first replica has a problem with this text.
+    pub(crate) fn wait_for_problem(&self, text: &str) {
+        let client = disruptor_client::Client::new(&self.url).expect("an address");
+        eventually(|| {
+            let cluster: Value = client.get("/api/v1/cluster").map_err(|error| error.to_string())?;
+            let problem = cluster["pipelines"][0]["problem"].as_str().unwrap_or_default();
+            problem.contains(text).then_some(()).ok_or(cluster.to_string())
+        });
+    }
+
     /// Creates a replicated pipeline with one event.
     pub(crate) fn create(&self, pipeline: &str, event: &str) {
         self.retry(&["pipeline", "create", pipeline, "--consistency", "quorum"]);

@@ -1,5 +1,6 @@
 //! What operators do with a cluster: replicate a local pipeline, choose leaders, and try it all out.
 
+use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
@@ -56,6 +57,41 @@ fn leaders_spread_except_those_that_were_promoted() {
         b.wait(&["cluster", "members"], |members| {
             members[0]["leads"] == json!(["p1", "p4"]) && members[1]["leads"] == json!(["p2", "p3"])
         });
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn a_server_that_cannot_host_a_pipeline_says_why_and_recovers() {
+    within("a server cannot host a pipeline", || {
+        let nats = Nats::start();
+        let (a, b) = (Node::start("a", &nats), Node::start("b", &nats));
+        let obstacle = b.path("trades/pipeline.unfinished");
+        fs::create_dir_all(&obstacle).expect("created");
+        a.create("trades", "1");
+        b.wait_for_problem("can't run the pipeline: cannot write");
+
+        fs::remove_dir(obstacle).expect("removed");
+        b.retry(&["cluster", "promote", "trades"]);
+        b.wait_for_events("trades", &["1"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn resolve_goes_on_without_a_server_that_is_lost_with_all_of_nats() {
+    within("resolve goes on", || {
+        let mut nats = Nats::start();
+        let (a, b) = (Node::start("a", &nats), Node::start("b", &nats));
+        a.create("trades", "1");
+        b.wait_for_events("trades", &["1"]);
+        drop(a);
+        nats.roll_back();
+
+        b.retry(&["cluster", "resolve", "trades"]);
+        b.run(&["event", "publish", "trades", "2"]);
+        assert_eq!(b.data("trades"), ["1", "2"]);
+        b.fail(&["cluster", "resolve", "orders"], 5);
     });
 }
 

@@ -83,6 +83,12 @@ pub trait Host: Send + 'static {
         None
     }
 
+    /// Whether the stream is known to have events on some node. An empty replica then doesn't begin a history
+    /// of its own when the log is empty, but waits for that node.
+    fn expects_events(&self) -> bool {
+        false
+    }
+
     /// Takes a line for the program's log: a change of role or of voters, or events that were moved aside.
     fn log(&mut self, _line: &str) {}
 }

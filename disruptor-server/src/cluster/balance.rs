@@ -22,7 +22,7 @@ const ROUND: Duration = Duration::from_secs(3);
 /// How long a server asks for a lead. A request that is repeated could reach a leader that was just promoted.
 const ASK_ONCE: Duration = Duration::from_millis(50);
 
-/// The pipelines that a server takes in a round.
+/// The most pipelines that a server takes in a round.
 const MOVES: usize = 10;
 
 /// The first and the longest time before a server takes the same pipeline again.
@@ -93,8 +93,11 @@ impl Balancer {
             return;
         }
         self.next_round = now + ROUND;
-        let moves = plan(&seats(&members)).into_iter().filter(|(_, to)| *to == cluster.node());
-        for (seat, _) in moves.take(MOVES) {
+        let mut moves = plan(&seats(&members));
+        moves.retain(|(_, to)| *to == cluster.node());
+        // Only half, because handovers of the last round may still be on their way.
+        moves.truncate(moves.len().div_ceil(2).min(MOVES));
+        for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);
             let Some(Replica { replication: Some(replication), steadiness, .. }) =
                 replicas.get_mut(seat.name)

@@ -18,6 +18,9 @@ use crate::pipeline::{Pipeline, STREAM, read_definition, replace_file};
 
 const RECORD: &str = "declaration.json";
 
+/// The file in a stream's directory that makes it a replica.
+const PLACE: &str = "replica.json";
+
 const TOMBSTONES: &str = "deleted.json";
 
 /// What a server knows about a pipeline of which it has a replica.
@@ -60,7 +63,9 @@ impl Record {
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
         match definition.zip(copy_id(&directory.join(STREAM))) {
             Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
-                Some(Self::new(Listing::of_replica(id, &definition.to_stored().ok()?)))
+                let mut listing = Listing::of_replica(id, &definition.to_stored().ok()?);
+                listing.has_events = !was_never_led(directory);
+                Some(Self::new(listing))
             }
             _ => stored,
         }
@@ -72,9 +77,15 @@ impl Record {
     }
 }
 
+/// Whether a replica has seen no leader. Any other may have events: its place is stored only now and then.
+fn was_never_led(directory: &Path) -> bool {
+    let place = fs::read(directory.join(STREAM).join(PLACE)).unwrap_or_default();
+    serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
+}
+
 /// Removes what makes a directory a replica. Its events stay.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    for path in [directory.join(STREAM).join("replica.json"), directory.join(RECORD)] {
+    for path in [directory.join(STREAM).join(PLACE), directory.join(RECORD)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

@@ -14,6 +14,8 @@ use crate::pipelines::Pipelines;
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
+    /// Whether the list says that the pipeline has events.
+    pub(super) has_events: bool,
     /// Why the stream isn't shown.
     pub(super) problem: Option<String>,
     /// Ends with the thread that replicates, after which nothing writes to the directory any more.
@@ -40,6 +42,10 @@ impl Host for Program {
 
     fn problem(&self) -> Option<String> {
         self.problem.clone()
+    }
+
+    fn expects_events(&self) -> bool {
+        self.has_events
     }
 
     fn log(&mut self, line: &str) {

@@ -107,6 +107,13 @@ impl Standby<'_> {
             return Ok(false);
         }
         let is_forced = self.node.resolves();
+        // The replica that has the events may not be open yet, and then doesn't respond to the poll.
+        let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
+        if is_blank && !is_forced && self.node.host.expects_events() {
+            (self.takeover.not_before, self.must_look) = (Instant::now() + PAUSE, true);
+            (self.takeover.is_blocked, self.problem) = (true, Some(Error::Gap { next: 0 }.to_string()));
+            return Ok(false);
+        }
         if !is_forced && (self.rechecks() || self.gives_way().await) {
             return Ok(false);
         }
