@@ -39,7 +39,7 @@ pub(crate) struct Node {
     consistency: Consistency,
 }
 
-fn options() -> Options {
+pub(crate) fn options() -> Options {
     Options::new().segment_size(1 << 20).max_event(64 << 10).ring(256).keep(Retention::Size(4 << 20))
 }
 
@@ -108,6 +108,16 @@ impl Node {
         assert_eq!(status.role, Role::Leader, "{status:?}");
     }
 
+    pub(crate) fn lead(&self) {
+        self.replication().promote(LONG).expect("it leads");
+    }
+
+    pub(crate) fn resolve(&self) {
+        self.replication().ask_to_resolve();
+        until("it is resolved", || !self.replication().is_resolving());
+        self.wait_to_lead();
+    }
+
     pub(crate) fn wait_to_have(&self, next: i64) {
         let status = self.replication().wait(LONG, |status| status.next >= next);
         assert!(status.next >= next, "{status:?}");
@@ -128,12 +138,15 @@ impl Node {
 
     /// Returns all events that are committed.
     pub(crate) fn events(&self) -> Vec<String> {
-        let stream = self.stream();
-        let mut consumer = stream.consumer(Start::First);
-        let mut events = Vec::new();
-        while let Some(event) = consumer.try_next().expect("readable") {
-            events.push(String::from_utf8(event.payload().to_vec()).expect("text"));
-        }
-        events
+        events(&self.stream())
     }
+}
+
+pub(crate) fn events(stream: &Stream) -> Vec<String> {
+    let mut consumer = stream.consumer(Start::First);
+    let mut events = Vec::new();
+    while let Some(event) = consumer.try_next().expect("readable") {
+        events.push(String::from_utf8(event.payload().to_vec()).expect("text"));
+    }
+    events
 }

@@ -19,6 +19,8 @@ pub(crate) struct Server {
     pub(crate) keep: u64,
     /// How long its standbys wait for a silent leader.
     pub(crate) lease: Duration,
+    /// The bytes of the largest message, from its next start on.
+    pub(crate) max_payload: usize,
 }
 
 impl Server {
@@ -28,7 +30,8 @@ impl Server {
             .expect("a free port")
             .port();
         let (keep, lease) = (64 << 10, Duration::from_millis(500));
-        let mut server = Self { child: None, directory: directory.join("nats"), port, keep, lease };
+        let directory = directory.join("nats");
+        let mut server = Self { child: None, directory, port, keep, lease, max_payload: 1 << 20 };
         server.resume();
         server
     }
@@ -84,12 +87,16 @@ impl Server {
     pub(crate) fn resume(&mut self) {
         let program = std::env::var_os("NATS_SERVER")
             .expect("NATS_SERVER names the nats-server binary: run `ci/nats cargo test …`");
+        let config = self.directory.with_extension("conf");
+        std::fs::write(&config, format!("max_payload: {}", self.max_payload)).expect("it is written");
         // It also ends when the test is killed.
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL"])
             .arg(program)
             .args(["--addr", "127.0.0.1", "--port", &self.port.to_string(), "--jetstream", "--store_dir"])
             .arg(&self.directory)
+            .arg("--config")
+            .arg(config)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
