@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::load::Load;
 use crate::network::Host;
 use crate::plan::{Fault, Planned, plan};
+use crate::recreate::Recreated;
 use crate::servers::{Servers, panics};
 
 /// How long the cluster may take to work again after the last fault. It needs seconds; this is for busy
@@ -19,6 +20,8 @@ const RECOVERY: Duration = Duration::from_secs(120);
 /// Breaks a cluster as `seed` says, and returns whether it kept its promises.
 pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
     let client = begin(servers, "quorum", "all")?;
+    let mut recreated = Recreated::new(servers.access());
+    recreated.again(0)?;
     let start = Instant::now();
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());
     log(&format!("seed {seed}: {} s of faults", length.as_secs()));
@@ -30,14 +33,17 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
         steps.extend([(one.begins, true, *one), (one.ends, false, *one)]);
     }
     steps.sort_by_key(|(time, ..)| *time);
-    let mut crashes = Vec::new();
+    let mut problems = Vec::new();
     let mut looked = (Duration::ZERO, 0);
+    // The time that waits for the cluster have added to the plan.
+    let mut delay = Duration::ZERO;
     for (time, begins, planned) in steps {
+        let time = time + delay;
         while start.elapsed() < time {
             thread::sleep(time.saturating_sub(start.elapsed()).min(Duration::from_millis(200)));
             for (host, status) in servers.ended()? {
-                crashes.push(format!("{host} ended by itself with {status}"));
-                log(&crashes[crashes.len() - 1]);
+                problems.push(format!("{host} ended by itself with {status}"));
+                log(&problems[problems.len() - 1]);
             }
             if start.elapsed() > looked.0 + Duration::from_secs(10) {
                 let acknowledged = load.acknowledged();
@@ -45,17 +51,57 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
                 looked = (start.elapsed(), acknowledged);
             }
         }
-        if begins {
+        let is_alone = planned.fault.is_alone();
+        let whole = || settle(&client, &load).and_then(|()| recreated.check());
+        let mut recovered = if begins && is_alone { whole() } else { Ok(()) };
+        if begins && recovered.is_ok() {
             let duration = (planned.ends - planned.begins).as_secs_f64();
             log(&format!("{} for {duration:.1} s", planned.fault));
             planned.fault.begin(servers)?;
-        } else if !matches!(planned.fault, Fault::Promote(_)) {
+            if let Fault::Recreate(down) = planned.fault {
+                recovered = recreated.again(usize::from(down == Host::NODES[0]));
+            }
+        } else if !begins && !matches!(planned.fault, Fault::Promote(_)) {
             log(&format!("end: {}", planned.fault));
             planned.fault.end(servers)?;
+            recovered = if is_alone { whole() } else { Ok(()) };
+        }
+        if let Err(error) = recovered {
+            problems.push(error.to_string());
+            break;
+        }
+        if is_alone {
+            delay += start.elapsed().saturating_sub(time);
         }
     }
     log("all faults are over");
+    if problems.is_empty() {
+        problems.extend(recreated.check().err().map(|error| error.to_string()));
+    }
+    compare(servers, &client, load, problems, &format!("seed {seed}, {} faults", plan.len()))
+}
 
+/// Waits until events are acknowledged, and all nodes have those from before the call.
+pub(crate) fn settle(client: &Client, load: &Load) -> io::Result<()> {
+    let (before, mut target) = (load.acknowledged(), None);
+    wait("the cluster to be whole again", || {
+        let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
+        let ends = replicas.iter().map(|replica| replica["next"].as_u64());
+        let target = *target.get_or_insert(ends.clone().max().flatten());
+        let is_whole = replicas.iter().all(|it| it["problem"].is_null()) && ends.min().flatten() > target;
+        if is_whole && load.acknowledged() > before { Ok(()) } else { Err(format!("{replicas:?}")) }
+    })
+}
+
+/// Ends the load, and compares what clients were told with what the nodes have. Returns whether that holds,
+/// and there are no other problems.
+pub(crate) fn compare(
+    servers: &Servers,
+    client: &Client,
+    load: Load,
+    mut problems: Vec<String>,
+    run: &str,
+) -> io::Result<bool> {
     let before = load.acknowledged();
     let recovered = wait("requests to be acknowledged again", || match load.acknowledged() {
         now if now > before + 20 => Ok(()),
@@ -64,12 +110,9 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     if recovered.is_err() {
         load.abandon();
     }
-    log(&format!("{} requests were acknowledged", load.acknowledged()));
+    println!("{} requests were acknowledged", load.acknowledged());
     let (mut history, wrong) = load.stop();
-    history.nodes = final_events(&client, &history)?;
-    log("compared");
-
-    let mut problems = crashes;
+    history.nodes = final_events(client, &history)?;
     problems.extend(recovered.err().map(|error| error.to_string()));
     for host in Host::NODES {
         problems.extend(panics(&servers.log(host))?.into_iter().map(|line| format!("{host}: {line}")));
@@ -83,7 +126,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     let events = history.nodes.first().map_or(0, |(_, events)| events.len());
     let is_right = report.is_clean() && problems.is_empty();
     let verdict = if is_right { "held" } else { "BROKE" };
-    println!("seed {seed}: the cluster {verdict} its promises: {events} events, {} faults", plan.len());
+    println!("{run}: the cluster {verdict} its promises, with {events} events");
     Ok(is_right)
 }
 

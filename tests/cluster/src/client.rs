@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use ureq::http::Response;
 use ureq::{Agent, Body};
 
@@ -14,7 +14,7 @@ use crate::check::{Event, Events, Request};
 use crate::network::Host;
 use crate::servers::Access;
 
-const PIPELINE: &str = "/api/v1/disruptor/orders";
+const PIPELINES: &str = "/api/v1/disruptor";
 
 /// What became of a request.
 #[derive(Debug)]
@@ -34,6 +34,7 @@ pub(crate) enum Answer {
 pub(crate) struct Client {
     access: Access,
     agent: Agent,
+    pipeline: &'static str,
     /// The node that answered last.
     node: usize,
 }
@@ -68,7 +69,16 @@ impl Client {
             .timeout_send_body(Some(patience))
             .timeout_per_read(Some(patience))
             .build();
-        Self { access: access.clone(), agent: config.new_agent(), node: 0 }
+        Self { access: access.clone(), agent: config.new_agent(), pipeline: "orders", node: 0 }
+    }
+
+    /// Returns a client of another pipeline.
+    pub(crate) fn of(self, pipeline: &'static str) -> Self {
+        Self { pipeline, ..self }
+    }
+
+    fn path(&self) -> String {
+        format!("{PIPELINES}/{}", self.pipeline)
     }
 
     fn url(&self, node: usize, path: &str) -> String {
@@ -97,23 +107,24 @@ impl Client {
         request.content_type("application/json").send(body)
     }
 
+    /// Asks a node to create the pipeline.
+    pub(crate) fn declare(&self, node: usize, consistency: &str, retention: &str) -> Result<(), String> {
+        let definition = json!({"name": self.pipeline, "consistency": consistency, "retention": retention});
+        // 409: an earlier attempt created it.
+        succeeded(self.post(node, PIPELINES, None, &definition.to_string()), Some(409))
+    }
+
+    pub(crate) fn delete(&self, node: usize) -> Result<(), String> {
+        let request = self.agent.delete(self.url(node, &self.path()));
+        succeeded(request.header("authorization", self.authorization()).call(), Some(404))
+    }
+
     /// Creates the pipeline, on all nodes unless it is local. Returns an error text if a node still can't be used.
     pub(crate) fn create(&self, consistency: &str, retention: &str) -> Result<(), String> {
-        let definition =
-            format!(r#"{{"name": "orders", "consistency": "{consistency}", "retention": "{retention}"}}"#);
-        let mut answer =
-            self.post(0, "/api/v1/disruptor", None, &definition).map_err(|error| error.to_string())?;
-        // 409: an earlier attempt created it.
-        if !answer.status().is_success() && answer.status() != 409 {
-            return Err(format!(
-                "{}: {}",
-                answer.status(),
-                answer.body_mut().read_to_string().unwrap_or_default()
-            ));
-        }
+        self.declare(0, consistency, retention)?;
         let nodes = if consistency == "local" { 1 } else { 3 };
         for node in 0..nodes {
-            let answer = self.get(node, PIPELINE).map_err(|error| error.to_string())?;
+            let answer = self.get(node, &self.path()).map_err(|error| error.to_string())?;
             if !answer.status().is_success() {
                 return Err(format!("node {node} answers {} for the new pipeline", answer.status()));
             }
@@ -123,7 +134,7 @@ impl Client {
 
     /// Sends a request to a node once.
     pub(crate) fn try_publish(&self, node: usize, key: &str, body: &str) -> Answer {
-        let Ok(mut answer) = self.post(node, &format!("{PIPELINE}/events"), Some(key), body) else {
+        let Ok(mut answer) = self.post(node, &format!("{}/events", self.path()), Some(key), body) else {
             return Answer::Unknown;
         };
         let status = answer.status();
@@ -184,7 +195,7 @@ impl Client {
         follow: bool,
         events: &mut Events,
     ) -> Result<(), String> {
-        let path = format!("{PIPELINE}/events?from={from}&follow={follow}");
+        let path = format!("{}/events?from={from}&follow={follow}", self.path());
         let mut answer = self.get(node, &path).map_err(|error| error.to_string())?;
         if !answer.status().is_success() {
             return Err(format!(
@@ -218,24 +229,31 @@ impl Client {
             .and_then(|text| serde_json::from_str(&text).ok())
     }
 
+    /// Returns what a node knows about the pipeline's replicas.
+    pub(crate) fn replica(&self, node: usize) -> Option<Value> {
+        self.cluster(node)?["pipelines"].as_array()?.iter().find(|it| it["name"] == self.pipeline).cloned()
+    }
+
     /// Returns the node that leads the pipeline, and its epoch, as one of the nodes sees it.
     pub(crate) fn leader(&self, node: usize) -> Option<(usize, u64)> {
-        let cluster = self.cluster(node)?;
-        let pipeline =
-            cluster["pipelines"].as_array()?.iter().find(|pipeline| pipeline["name"] == "orders")?;
+        let pipeline = self.replica(node)?;
         let leader = Host::NODES.iter().position(|host| pipeline["leader"] == host.to_string())?;
         Some((leader, pipeline["epoch"].as_u64()?))
     }
 
     pub(crate) fn promote(&self, node: usize) -> Result<(), String> {
-        let mut answer = self
-            .post(node, "/api/v1/cluster/pipelines/orders/promote", None, "")
-            .map_err(|error| error.to_string())?;
-        if answer.status().is_success() {
-            return Ok(());
-        }
-        Err(format!("{}: {}", answer.status(), answer.body_mut().read_to_string().unwrap_or_default()))
+        let path = format!("/api/v1/cluster/pipelines/{}/promote", self.pipeline);
+        succeeded(self.post(node, &path, None, ""), None)
     }
+}
+
+/// Returns an error text unless the status is a success, or the one that is `also` right.
+fn succeeded(response: Result<Response<Body>, ureq::Error>, also: Option<u16>) -> Result<(), String> {
+    let mut response = response.map_err(|error| error.to_string())?;
+    if response.status().is_success() || Some(response.status().as_u16()) == also {
+        return Ok(());
+    }
+    Err(format!("{}: {}", response.status(), response.body_mut().read_to_string().unwrap_or_default()))
 }
 
 fn body(request: &Request) -> String {

@@ -11,6 +11,9 @@ use crate::network::{Condition, Effect, Host, Hosts};
 use crate::plan::Fault;
 use crate::servers::Servers;
 
+/// How long a machine stalls after another one has lost its power. NATS elects its leaders in that time.
+const STALL: Duration = Duration::from_secs(12);
+
 impl Fault {
     pub(crate) fn begin(&self, servers: &mut Servers) -> io::Result<()> {
         match self {
@@ -28,13 +31,25 @@ impl Fault {
                 // It may fail or take its time because of other faults, which don't wait for it.
                 thread::spawn(move || client.promote(index));
             }
+            Self::Blackout => servers.back_up(Hosts::new(Host::NATS))?,
+            Self::Rollback { forgets, stalls } => {
+                servers.kill(Hosts::new([Host::NATS[3 - forgets - stalls]]))?;
+                servers.back_up(Hosts::new([Host::NATS[*forgets]]))?;
+            }
+            Self::Wipe(hosts) => {
+                servers.kill(*hosts)?;
+                hosts.iter().try_for_each(|host| servers.wipe(host))?;
+            }
+            Self::FullDisk(node) => servers.fill_disk(*node)?,
+            Self::Restore { source, .. } => servers.back_up(Hosts::new([*source]))?,
+            Self::Recreate(node) => servers.kill(Hosts::new([*node]))?,
         }
         Ok(())
     }
 
     pub(crate) fn end(&self, servers: &mut Servers) -> io::Result<()> {
         match self {
-            Self::Kill(hosts) => servers.restart(*hosts)?,
+            Self::Kill(hosts) | Self::Wipe(hosts) => servers.restart(*hosts)?,
             Self::Pause(hosts) => servers.signal(*hosts, Signal::SIGCONT)?,
             Self::PowerOff(hosts) => {
                 servers.network().end(&unplugged(*hosts));
@@ -42,6 +57,30 @@ impl Fault {
             }
             Self::Network(condition) => servers.network().end(condition),
             Self::Promote(_) => {}
+            Self::Blackout => {
+                let all = Hosts::new(Host::NODES.into_iter().chain(Host::NATS));
+                servers.kill(all)?;
+                Host::NATS.into_iter().try_for_each(|nats| servers.restore(nats, nats))?;
+                servers.restart(all)?;
+            }
+            Self::Rollback { forgets, stalls } => {
+                let machine = |index: usize| Hosts::new([Host::NODES[index], Host::NATS[index]]);
+                servers.signal(machine(*stalls), Signal::SIGSTOP)?;
+                servers.kill(machine(*forgets))?;
+                servers.restore(Host::NATS[*forgets], Host::NATS[*forgets])?;
+                servers.restart(Hosts::new(
+                    machine(*forgets).iter().chain([Host::NATS[3 - forgets - stalls]]),
+                ))?;
+                thread::sleep(STALL);
+                servers.signal(machine(*stalls), Signal::SIGCONT)?;
+            }
+            Self::FullDisk(node) => servers.free_disk(*node)?,
+            Self::Restore { node, source } => {
+                servers.kill(Hosts::new([*node]))?;
+                servers.restore(*node, *source)?;
+                servers.restart(Hosts::new([*node]))?;
+            }
+            Self::Recreate(node) => servers.restart(Hosts::new([*node]))?,
         }
         Ok(())
     }

@@ -12,10 +12,14 @@ mod inject;
 mod load;
 mod network;
 mod plan;
+mod recreate;
 mod servers;
 mod speed;
+mod storage;
+mod upgrade;
 
 use std::io;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -58,6 +62,12 @@ enum Task {
         #[arg(long, conflicts_with = "machine")]
         handover: bool,
     },
+    /// Upgrade a cluster of an earlier version one server at a time, under load
+    Upgrade {
+        /// The program `disruptor` of that version
+        #[arg(long)]
+        from: PathBuf,
+    },
     /// Measure how many events a second a pipeline takes in batches
     Speed(speed::Options),
 }
@@ -75,13 +85,20 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(Arguments { command, programs }: Arguments) -> io::Result<bool> {
+fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
     match command {
         Task::Chaos { seed, seconds } => {
+            programs.has_own_disks = true;
             let mut servers = Servers::start(programs, Some(Network::new(seed)?))?;
             chaos::run(&mut servers, seed, Duration::from_secs(seconds))
         }
+        Task::Upgrade { from } => {
+            let new = std::mem::replace(&mut programs.disruptor, from);
+            upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, &new)
+        }
         Task::Failover { times, machine, handover } => {
+            // Then only the next leader acknowledges what is sent to a standby.
+            programs.redirects = true;
             let mut servers = Servers::start(programs, Some(Network::new(0)?))?;
             failover::run(&mut servers, times, |leader| match (machine, handover) {
                 (true, _) => Fault::PowerOff(Hosts::new([Host::NODES[leader], Host::NATS[leader]])),

@@ -17,6 +17,34 @@ pub(crate) enum Fault {
     Network(Condition),
     /// Not a fault: an operator makes this node the leader.
     Promote(Host),
+    /// At the end, all machines lose their power, and their nats-servers what they wrote since the beginning.
+    Blackout,
+    /// The same for one machine, while another one stalls. The third one's nats-server was down all along.
+    Rollback {
+        forgets: usize,
+        stalls: usize,
+    },
+    /// These nats-servers are killed, and start with empty stores.
+    Wipe(Hosts),
+    FullDisk(Host),
+    /// At the end, a node starts with the disk that `source` had at the beginning: its own backup, or a clone.
+    Restore {
+        node: Host,
+        source: Host,
+    },
+    /// A second pipeline is deleted and created again while this node is down.
+    Recreate(Host),
+}
+
+impl Fault {
+    /// Whether the cluster is whole before and after this fault. Two of them at once could destroy a majority
+    /// of the replicas.
+    pub(crate) fn is_alone(&self) -> bool {
+        !matches!(
+            self,
+            Self::Kill(_) | Self::Pause(_) | Self::PowerOff(_) | Self::Network(_) | Self::Promote(_)
+        )
+    }
 }
 
 impl fmt::Display for Fault {
@@ -26,6 +54,15 @@ impl fmt::Display for Fault {
             Self::Pause(hosts) => write!(f, "pause {hosts}"),
             Self::PowerOff(hosts) => write!(f, "cut the power of {hosts}"),
             Self::Promote(node) => write!(f, "promote {node}"),
+            Self::Blackout => write!(f, "lose the unsynced writes of all nats-servers"),
+            Self::Rollback { forgets, stalls } => {
+                write!(f, "roll back {} while {} stalls", Host::NATS[*forgets], Host::NODES[*stalls])
+            }
+            Self::Wipe(hosts) => write!(f, "wipe {hosts}"),
+            Self::FullDisk(node) => write!(f, "fill the disk of {node}"),
+            Self::Restore { node, source } if node == source => write!(f, "restore a backup of {node}"),
+            Self::Restore { node, source } => write!(f, "clone the disk of {source} to {node}"),
+            Self::Recreate(node) => write!(f, "delete and create a pipeline without {node}"),
             Self::Network(Condition { from, to, both_ways, effect }) => {
                 match effect {
                     Effect::Drop { percent: 100 } => write!(f, "drop all packets")?,
@@ -52,17 +89,24 @@ pub(crate) struct Planned {
 }
 
 /// Returns the faults of a seed. They come in groups of up to three that overlap, with calm between groups.
+/// After each group comes a fault that is [alone](Fault::is_alone), of each kind in turn.
 pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
     let mut time = Duration::from_secs(2);
+    let mut kinds = random.usize(..KINDS_ALONE)..;
     loop {
         let mut group: Vec<Planned> = Vec::new();
-        for _ in 0..random.u32(1..=3) {
+        let is_alone = planned.last().is_some_and(|last: &Planned| !last.fault.is_alone());
+        for _ in 0..if is_alone { 1 } else { random.u32(1..=3) } {
             let begins = time + Duration::from_millis(random.u64(..3_000));
             let lasts = if random.bool() { 300..3_000 } else { 3_000..15_000 };
             let ends = begins + Duration::from_millis(random.u64(lasts));
-            let fault = fault(&mut random);
+            let fault = if is_alone {
+                fault_alone(kinds.next().unwrap_or(0), &mut random)
+            } else {
+                fault(&mut random)
+            };
             // A program can be killed or paused only once at a time.
             if !group.iter().any(|other| overlap(&other.fault, &fault)) {
                 group.push(Planned { begins, ends, fault });
@@ -81,12 +125,30 @@ pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
 fn programs(fault: &Fault) -> Option<Hosts> {
     match fault {
         Fault::Kill(hosts) | Fault::Pause(hosts) | Fault::PowerOff(hosts) => Some(*hosts),
-        Fault::Network(_) | Fault::Promote(_) => None,
+        _ => None,
     }
 }
 
 fn overlap(one: &Fault, other: &Fault) -> bool {
     programs(one).zip(programs(other)).is_some_and(|(one, other)| one.iter().any(|host| other.contains(host)))
+}
+
+const KINDS_ALONE: usize = 8;
+
+fn fault_alone(kind: usize, random: &mut fastrand::Rng) -> Fault {
+    let index = random.usize(..3);
+    let other = (index + random.usize(1..3)) % 3;
+    let node = Host::NODES[index];
+    match kind % KINDS_ALONE {
+        0 => Fault::Rollback { forgets: index, stalls: other },
+        1 => Fault::Restore { node, source: Host::NODES[other] },
+        2 => Fault::Wipe(Hosts::new(Host::NATS)),
+        3 => Fault::FullDisk(node),
+        4 => Fault::Blackout,
+        5 => Fault::Recreate(node),
+        6 => Fault::Restore { node, source: node },
+        _ => Fault::Wipe(Hosts::new([Host::NATS[index]])),
+    }
 }
 
 fn fault(random: &mut fastrand::Rng) -> Fault {
@@ -136,7 +198,10 @@ mod tests {
     fn plans_of_half_an_hour_have_every_kind_of_fault_on_every_node() {
         for seed in 0..20 {
             let plan = plan(seed, LENGTH);
-            for word in ["kill", "pause", "power", "drop all", "% of", "delay", "promote"] {
+            let alone = ["unsynced", "roll back", "wipe", "fill", "restore", "clone", "delete"];
+            for word in
+                ["kill", "pause", "power", "drop all", "% of", "delay", "promote"].into_iter().chain(alone)
+            {
                 assert!(plan.iter().any(|one| one.fault.to_string().contains(word)), "{seed} has no {word}");
             }
             for node in Host::NODES {

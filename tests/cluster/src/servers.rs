@@ -20,7 +20,7 @@ use crate::network::{Host, Hosts, Network};
 pub(crate) struct Programs {
     /// The program `disruptor`
     #[arg(long, env = "DISRUPTOR", global = true, default_value = "disruptor")]
-    disruptor: PathBuf,
+    pub(crate) disruptor: PathBuf,
     /// The program `nats-server`
     #[arg(long, env = "NATS_SERVER", global = true, default_value = "nats-server")]
     nats_server: PathBuf,
@@ -30,6 +30,15 @@ pub(crate) struct Programs {
     /// What JetStream keeps of the pipeline. With little, nodes that were away need snapshots
     #[arg(long, global = true, default_value = "1 GiB")]
     keep: String,
+    /// Whether nats-server syncs each message.
+    #[arg(skip)]
+    pub(crate) sync_nats: bool,
+    /// Whether each node has a file system of its own, which can fill up.
+    #[arg(skip)]
+    pub(crate) has_own_disks: bool,
+    /// Whether standbys redirect requests, and don't forward them.
+    #[arg(skip)]
+    pub(crate) redirects: bool,
 }
 
 /// How clients reach the nodes.
@@ -68,6 +77,9 @@ impl Servers {
         fs::create_dir_all(&servers.programs.directory)?;
         servers.programs.directory = servers.programs.directory.canonicalize()?;
         servers.configure(&created["entry"])?;
+        if servers.programs.has_own_disks {
+            Host::NODES.into_iter().try_for_each(|node| crate::storage::mount(&servers.data(node)))?;
+        }
         for host in Host::NATS.into_iter().chain(Host::NODES) {
             servers.start_one(host)?;
         }
@@ -92,7 +104,11 @@ impl Servers {
     fn configure(&self, token: &Value) -> io::Result<()> {
         let directory = &self.programs.directory;
         let secret = "no secret: this cluster has a network of its own";
-        let cluster = json!({"secrets": [secret], "keep": self.programs.keep});
+        let mut cluster = json!({"secrets": [secret], "keep": self.programs.keep});
+        if self.programs.redirects {
+            cluster["redirect"] = true.into();
+        }
+        let sync_interval = if self.programs.sync_nats { "always" } else { "2m" };
         let config = json!({"server": {"tokens": [token], "cluster": cluster}});
         fs::write(directory.join("disruptor.json"), config.to_string())?;
         let routes = Host::NATS.map(|nats| format!("nats://{}", self.address(nats, 6_222)));
@@ -100,7 +116,7 @@ impl Servers {
             let config = json!({
                 "server_name": nats.to_string(),
                 "listen": self.address(nats, 4_222),
-                "jetstream": {"store_dir": directory.join(nats.to_string())},
+                "jetstream": {"store_dir": self.data(nats), "sync_interval": sync_interval},
                 "cluster": {
                     "name": "test",
                     "listen": self.address(nats, 6_222),
@@ -126,7 +142,7 @@ impl Servers {
             command.args(["--bind", &self.address(host, 8_080)]);
             command.args(["--cluster-bind", &self.address(host, 7_946)]);
             command.arg("--config").arg(directory.join("disruptor.json"));
-            command.arg("--data").arg(directory.join(host.to_string()));
+            command.arg("--data").arg(self.data(host));
             for seed in Host::NODES.into_iter().filter(|seed| *seed != host) {
                 command.args(["--seed", &self.address(seed, 7_946)]);
             }
@@ -164,6 +180,24 @@ impl Servers {
 
     pub(crate) fn log(&self, host: Host) -> PathBuf {
         self.programs.directory.join(format!("{host}.log"))
+    }
+
+    /// Returns the directory with a host's data.
+    pub(crate) fn data(&self, host: Host) -> PathBuf {
+        self.programs.directory.join(host.to_string())
+    }
+
+    /// Sets the program that nodes run from their next start on.
+    pub(crate) fn set_program(&mut self, disruptor: &Path) {
+        self.programs.disruptor = disruptor.to_owned();
+    }
+
+    /// Stops the program of a host with SIGTERM, and waits for its end.
+    pub(crate) fn stop(&mut self, host: Host) -> io::Result<()> {
+        self.signal(Hosts::new([host]), Signal::SIGTERM)?;
+        self.running
+            .extract_if(.., |(other, _)| *other == host)
+            .try_for_each(|(_, mut it)| it.wait().map(drop))
     }
 
     /// Ends the programs of these hosts at once, as a crash does.

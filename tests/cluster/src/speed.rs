@@ -11,14 +11,20 @@ use crate::cores::Cores;
 use crate::network::{Host, Hosts};
 use crate::servers::{Programs, Servers};
 
-/// Events in a request.
-const BATCH: usize = 1_000;
-
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The kinds of consistency, which take turns
-    #[arg(required = true, value_parser = ["local", "async", "quorum"])]
+    ///
+    /// `earlier` is `quorum` with the program of `--earlier`. `earlier-synced` is the same with nats-servers that
+    /// sync each message, which is what that version needs to survive a power failure.
+    #[arg(required = true, value_parser = ["local", "async", "quorum", "earlier", "earlier-synced"])]
     consistency: Vec<String>,
+    /// The program `disruptor` of an earlier version
+    #[arg(long)]
+    earlier: Option<PathBuf>,
+    /// The events in a request
+    #[arg(long, default_value_t = 1_000)]
+    batch: usize,
     /// How many turns each has, with new servers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
@@ -34,7 +40,7 @@ pub(crate) struct Options {
     /// Which events the nodes keep
     #[arg(long, default_value = "all")]
     retention: String,
-    /// How many standbys run
+    /// How many standbys run. `quorum` needs at least one
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(..=2))]
     standbys: u8,
     /// Give half of the cores to the leader's pipeline and the clients, and the others to all that copies
@@ -58,7 +64,7 @@ pub(crate) fn run(programs: &Programs, options: &Options) -> io::Result<()> {
     for (consistency, own) in options.consistency.iter().zip(&rates) {
         let ratio = median(own.iter().zip(&rates[0]).map(|(own, first)| own / first).collect());
         let (rate, first) = (median(own.clone()), &options.consistency[0]);
-        println!("median of {consistency}: {rate:.2} M events of 128 bytes a second, {ratio:.2} of {first}");
+        println!("median of {consistency}: {rate:.4} M events of 128 bytes a second, {ratio:.2} of {first}");
     }
     Ok(())
 }
@@ -79,8 +85,14 @@ fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result
             std::os::unix::fs::symlink(disk.path().join(&name), programs.directory.join(&name))?;
         }
     }
-    let mut servers = Servers::start(programs.clone(), None)?;
-    let client = begin(&mut servers, consistency, &options.retention)?;
+    let (mut own, mut kind) = (programs.clone(), consistency);
+    if let Some(variant) = consistency.strip_prefix("earlier") {
+        let missing = || io::Error::other(format!("`{consistency}` needs the option --earlier"));
+        own.disruptor = options.earlier.clone().ok_or_else(missing)?;
+        (own.sync_nats, kind) = (!variant.is_empty(), "quorum");
+    }
+    let mut servers = Servers::start(own, None)?;
+    let client = begin(&mut servers, kind, &options.retention)?;
     if consistency != "local" {
         wait("the first node to lead", || client.promote(0))?;
     }
@@ -100,14 +112,14 @@ fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result
 /// copies are behind at the end.
 fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &str) -> io::Result<f64> {
     let (warm_up, length) = (Duration::from_secs(options.warm_up), Duration::from_secs(options.seconds));
-    let (body, end) = (batch(), Instant::now() + warm_up + length);
+    let (body, end) = (batch(options.batch), Instant::now() + warm_up + length);
     // Relaxed: it is only a count.
     let published = AtomicU64::new(0);
     let publish = || {
         let client = Client::new(servers.access(), Duration::from_secs(30));
         while Instant::now() < end {
             match client.try_publish(0, "", &body) {
-                Answer::Acknowledged(_) => drop(published.fetch_add(BATCH as u64, Ordering::Relaxed)),
+                Answer::Acknowledged(_) => drop(published.fetch_add(options.batch as u64, Ordering::Relaxed)),
                 other => return Err(io::Error::other(format!("a request failed: {other:?}"))),
             }
         }
@@ -125,7 +137,7 @@ fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &
         publishers.into_iter().try_for_each(|publisher| publisher.join().expect("no panic"))?;
         let events = (last - first) as f64;
         let rate = events / time.as_secs_f64() / 1e6;
-        print!("{consistency}: {rate:.2} M/s; ns of processor time for each event:");
+        print!("{consistency}: {rate:.4} M/s; ns of processor time for each event:");
         for ((host, before), (_, after)) in before.into_iter().zip(after) {
             print!(" {host} {:.0}", (after - before).as_nanos() as f64 / events);
         }
@@ -136,7 +148,7 @@ fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &
 }
 
 /// Returns a request with different orders, which compress as such data does.
-fn batch() -> String {
+fn batch(events: usize) -> String {
     let mut random = fastrand::Rng::with_seed(1);
     let mut event = || {
         let start = format!(
@@ -151,5 +163,5 @@ fn batch() -> String {
         );
         format!(r#"{start}{:x<1$}"}}"#, "", 128 - 2 - start.len())
     };
-    format!("[{}]", (0..BATCH).map(|_| event()).collect::<Vec<_>>().join(","))
+    format!("[{}]", (0..events).map(|_| event()).collect::<Vec<_>>().join(","))
 }

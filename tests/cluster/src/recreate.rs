@@ -1,0 +1,59 @@
+//! A second pipeline that is deleted and created again. All nodes must end up with the last one alone.
+
+use std::io;
+use std::time::Duration;
+
+use crate::chaos::wait;
+use crate::check::{Event, Events};
+use crate::client::{Answer, Client};
+use crate::network::Host;
+use crate::servers::Access;
+
+const EVENTS: u32 = 5;
+
+pub(crate) struct Recreated {
+    client: Client,
+    /// How often it was created. Its events have that number as their client.
+    round: u16,
+}
+
+impl Recreated {
+    pub(crate) fn new(access: &Access) -> Self {
+        Self { client: Client::new(access, Duration::from_secs(20)).of("scratch"), round: 0 }
+    }
+
+    /// Deletes the pipeline at a node, and creates it there with new events.
+    pub(crate) fn again(&mut self, node: usize) -> io::Result<()> {
+        self.round += 1;
+        wait("the second pipeline to be deleted", || self.client.delete(node))?;
+        wait("the second pipeline to be created", || self.client.declare(node, "quorum", "all"))?;
+        for number in 0..EVENTS {
+            let (key, mut to) = (format!("{}-{number}", self.round), node);
+            let body = format!(r#"{{"client": {}, "number": {number}}}"#, self.round);
+            wait("an event of the second pipeline", || match self.client.try_publish(to, &key, &body) {
+                Answer::Acknowledged(_) => Ok(()),
+                other => {
+                    to = if let Answer::Redirected(leader) = other { leader } else { node };
+                    Err(format!("{other:?}"))
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every node has the events of the last round, and no others.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        let expected: Events =
+            (0..EVENTS).map(|number| (number.into(), Event { client: self.round, number })).collect();
+        wait("all nodes to have the second pipeline", || {
+            for (node, host) in Host::NODES.into_iter().enumerate() {
+                let mut events = Events::new();
+                self.client.read(node, 0, false, &mut events).map_err(|error| format!("{host}: {error}"))?;
+                if events != expected {
+                    return Err(format!("{host} has {events:?} in round {}", self.round));
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,34 @@
+//! A cluster of an earlier version that is upgraded one server at a time, under load.
+
+use std::io;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::chaos::{begin, compare, settle, wait};
+use crate::load::Load;
+use crate::network::{Host, Hosts};
+use crate::servers::Servers;
+
+/// How long each mix of versions runs with each leader.
+const TURN: Duration = Duration::from_secs(2);
+
+/// Replaces the program of each node by `new`, and returns whether the cluster kept its promises.
+pub(crate) fn run(servers: &mut Servers, new: &Path) -> io::Result<bool> {
+    let client = begin(servers, "quorum", "all")?;
+    let load = Load::start(servers.access(), 0, Instant::now());
+    settle(&client, &load)?;
+    servers.set_program(new);
+    for node in Host::NODES {
+        println!("upgrade {node}");
+        servers.stop(node)?;
+        servers.restart(Hosts::new([node]))?;
+        // Old and new servers follow each other.
+        for leader in 0..3 {
+            wait("a handover", || client.promote(leader))?;
+            settle(&client, &load)?;
+            thread::sleep(TURN);
+        }
+    }
+    compare(servers, &client, load, Vec::new(), "the upgrade")
+}
