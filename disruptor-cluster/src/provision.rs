@@ -14,6 +14,9 @@ use crate::{Cluster, Error, Settings};
 /// The room of the list in an account that requires a limit: enough for thousands of definitions.
 const LIST_BYTES: i64 = 8 << 20;
 
+/// The time without a sign after which a replica in NATS counts as missing.
+const SILENCE_NANOS: u64 = 10_000_000_000;
+
 /// The requests that are on their way at once when many streams or keys are read.
 pub(crate) const PARALLEL_REQUESTS: usize = 16;
 
@@ -116,7 +119,7 @@ impl Cluster {
         }
         // These are the replicas beside the one that answers.
         let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
-        let online = 1 + others.iter().filter(|other| other["offline"] != true).count();
+        let online = 1 + others.iter().filter(|other| is_online(other)).count();
         (online < wanted).then(|| {
             format!(
                 "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add \
@@ -198,6 +201,13 @@ impl Cluster {
     fn keep_bytes(&self) -> i64 {
         i64::try_from(self.settings().keep).unwrap_or(i64::MAX)
     }
+}
+
+/// Whether the leader of a stream hears of this replica. NATS is slow to call a killed server offline, and
+/// gives one that it has never heard of a silence of 0.
+fn is_online(replica: &Value) -> bool {
+    let silence = replica["active"].as_u64().unwrap_or(0);
+    replica["offline"] != true && silence < SILENCE_NANOS && (silence > 0 || replica["current"] == true)
 }
 
 /// Returns the name of a pipeline's log in JetStream.

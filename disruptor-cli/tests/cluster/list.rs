@@ -137,6 +137,7 @@ fn of_two_pipelines_with_events_one_is_moved_aside_and_outlives_the_other() {
         a.kill();
         a.resume();
         let [aside] = &a.moved_aside()[..] else { panic!("one directory is moved aside") };
+        a.wait_for_alert("trades.aside-");
         let dump = a.run(&["journal", "dump", aside.to_str().expect("UTF-8")]);
         assert_eq!(dump.lines().count(), 1, "{dump}");
         assert_eq!(a.json(&["pipeline", "list"]).as_array().map(Vec::len), Some(1), "only `orders`");
@@ -162,11 +163,11 @@ fn changes_and_deletions_of_an_earlier_release_hold() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
-fn a_list_with_too_few_replicas_gets_more() {
+fn a_list_with_too_few_replicas_is_repaired_or_reported() {
     within("a list gets more replicas", || {
         let routes = [0; 3].map(|_| crate::rig::free_port());
         let all = json!(routes.map(|port| format!("nats://127.0.0.1:{port}")));
-        let nats = routes.map(|port| {
+        let mut nats = routes.map(|port| {
             let cluster = format!("cluster {{ name: test, listen: 127.0.0.1:{port}, routes: {all} }}");
             Nats::with(&format!("server_name: n{port}\njetstream {{ store_dir: store }}\n{cluster}"))
         });
@@ -179,7 +180,18 @@ fn a_list_with_too_few_replicas_gets_more() {
         let first = Node::with("a", json!({"nats": [nats[0].url()], "replicas": 1}), json!([]));
         wait_for_replicas(1);
         drop(first);
-        let _second = Node::start("b", &nats[0]);
+        let second = Node::start("b", &nats[0]);
         wait_for_replicas(3);
+
+        // Until the new replicas have the list, it needs the first one.
+        eventually(|| {
+            let info = nats[0].request("$JS.API.STREAM.INFO.KV_disruptor-disruptor", "", "");
+            let others = &info["cluster"]["replicas"];
+            (others[0]["current"] == true && others[1]["current"] == true)
+                .then_some(())
+                .ok_or(info.to_string())
+        });
+        nats[2].kill();
+        second.wait_for_alert("2 of 3 replicas");
     });
 }

@@ -205,11 +205,19 @@ impl Node {
 
     /// Waits until the server says that its first replica has a problem with this text.
     pub(crate) fn wait_for_problem(&self, text: &str) {
+        self.wait_for_text("/api/v1/cluster", "/pipelines/0/problem", text);
+    }
+
+    pub(crate) fn wait_for_alert(&self, text: &str) {
+        self.wait_for_text("/api/v1/alerts", "", text);
+    }
+
+    fn wait_for_text(&self, path: &str, pointer: &str, text: &str) {
         let client = disruptor_client::Client::new(&self.url).expect("an address");
         eventually(|| {
-            let cluster: Value = client.get("/api/v1/cluster").map_err(|error| error.to_string())?;
-            let problem = cluster["pipelines"][0]["problem"].as_str().unwrap_or_default();
-            problem.contains(text).then_some(()).ok_or(cluster.to_string())
+            let found: Value = client.get(path).map_err(|error| error.to_string())?;
+            let has_text = found.pointer(pointer).is_some_and(|part| part.to_string().contains(text));
+            has_text.then_some(()).ok_or(found.to_string())
         });
     }
 

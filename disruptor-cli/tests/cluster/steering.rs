@@ -27,6 +27,7 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         a.run(&["event", "publish", "orders", "2"]);
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
+        c.wait_for_alert("a local pipeline has that name");
         // Its command line still asks for a local `orders`.
         a.kill();
         a.resume();
