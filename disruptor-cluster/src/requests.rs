@@ -10,8 +10,8 @@ use crate::{Cluster, Error};
 
 impl Cluster {
     /// Answers the [requests](Self::request) that other nodes send to this one, until the cluster is dropped.
-    /// `respond` may block, and several calls may run at a time. Whoever may publish to the cluster's subjects
-    /// in NATS can send a request.
+    /// `respond` may block, and several calls may run at a time. Whoever may publish to the cluster's
+    /// subjects in NATS can send a request.
     ///
     /// # Errors
     /// Returns [`Error::Nats`] if the connection is closed for good.
@@ -40,8 +40,8 @@ impl Cluster {
     /// [serves](Self::serve) requests.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if the request has more than [`max_request_bytes`](Self::max_request_bytes), or
-    /// after the timeout. The node may have got the request nevertheless.
+    /// Returns [`Error::Nats`] if the request has more than [`max_request_bytes`](Self::max_request_bytes),
+    /// or after the timeout. The node may have got the request nevertheless.
     pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
         let sent = self.client().send_request(self.request_subject(node), request);

@@ -9,8 +9,8 @@ use crate::app::lock;
 use crate::pipeline::{PipelineState, PipelineStatus};
 use crate::pipelines::Pipelines;
 
-/// A replicated pipeline may be without a leader for this long: twice the default lease. A load balancer would
-/// otherwise drop all servers at once in every handover.
+/// A replicated pipeline may be without a leader for this long: twice the default lease. A load balancer
+/// would otherwise drop all servers at once in every handover.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// Stands for all replicated pipelines while the server can't learn their names. No pipeline has this name.
@@ -50,8 +50,8 @@ pub(crate) struct Detector {
 }
 
 impl Detector {
-    /// Returns the present outages. The grace counts from the first call that sees a problem, so a server of a
-    /// cluster calls this often.
+    /// Returns the present outages. The grace counts from the first call that sees a problem, so a server of
+    /// a cluster calls this often.
     pub(crate) fn look(&self, pipelines: &Pipelines) -> Outages {
         let mut replicated = BTreeMap::new();
         if let Some(cluster) = pipelines.cluster() {

@@ -406,7 +406,8 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
         batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
         assert_eq!(pair.data(B, "audit", 2), [1, 2]);
 
-        // Together they are larger than a message of NATS, and the leaders change while they are on their way.
+        // Together they are larger than a message of NATS, and the leaders change while they are on their
+        // way.
         let mut expected = vec![json!(0)];
         for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
             let events: Vec<_> = (0..4).map(|n| json!([expected.len() + n, "x".repeat(300_000)])).collect();

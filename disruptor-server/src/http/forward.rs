@@ -243,9 +243,11 @@ impl Leader {
         let mut abandoned = Box::pin(self.abandoned(Arc::clone(app)));
         let response = tokio::select! {
             biased;
-            response = sent => response.map_err(|error| {
-                if error.is_connect() { unreachable(&node, &error) } else { unanswered(&node, &cause(&error)) }
-            })?,
+            response = sent => match response {
+                Ok(response) => response,
+                Err(error) if error.is_connect() => return Err(unreachable(&node, &error)),
+                Err(error) => return Err(unanswered(&node, &cause(&error))),
+            },
             reason = &mut abandoned => return Err(unanswered(&node, reason)),
         };
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
@@ -282,8 +284,8 @@ impl Leader {
         Ok(response)
     }
 
-    /// Ends when a response is no longer worth waiting for, with the reason. A timeout can't tell that: streams
-    /// of lines may last for ever, and a machine without power closes no connection.
+    /// Ends when a response is no longer worth waiting for, with the reason. A timeout can't tell that:
+    /// streams of lines may last for ever, and a machine without power closes no connection.
     async fn abandoned(self, app: Shared) -> &'static str {
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -111,14 +111,14 @@ impl Inputs {
     /// Starts the inputs, unless they were started before.
     pub(crate) fn start(&self, stream: &Stream) {
         self.running.get_or_init(|| {
-            let start = |(name, definition)| self.start_one(name, definition, stream);
+            let start = |(name, definition): (&String, _)| self.start_one(name, definition, stream);
             self.definitions.iter().map(start).collect()
         });
     }
 
     fn start_one(
         &self,
-        name: &String,
+        name: &str,
         definition: &InputDefinition,
         stream: &Stream,
     ) -> (String, (&'static str, Arc<Progress>)) {
@@ -136,7 +136,7 @@ impl Inputs {
                 Box::new(move || files.run())
             }
         };
-        let (thread, ended) = (thread::Builder::new().name(name.clone()), Arc::clone(&progress));
+        let (thread, ended) = (thread::Builder::new().name(name.to_owned()), Arc::clone(&progress));
         let started = thread.spawn(move || {
             run();
             ended.finish();
@@ -145,7 +145,7 @@ impl Inputs {
             progress.fail(format!("cannot start a thread: {error}"));
             progress.finish();
         }
-        (name.clone(), (definition.kind(), progress))
+        (name.to_owned(), (definition.kind(), progress))
     }
 
     fn running(&self) -> impl Iterator<Item = (&String, &(&'static str, Arc<Progress>))> {

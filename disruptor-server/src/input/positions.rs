@@ -14,8 +14,8 @@ use crate::auth::digest;
 /// How often an input that waits for the replicas looks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the positions of an input are: in a file, or in a note of a replicated stream, so that the next leader
-/// has them.
+/// Where the positions of an input are: in a file, or in a note of a replicated stream, so that the next
+/// leader has them.
 pub(super) struct Positions {
     /// A replicated pipeline has this file from when it was local, or from an earlier version.
     file: PathBuf,

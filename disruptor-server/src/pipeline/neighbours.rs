@@ -21,7 +21,8 @@ pub(super) struct Neighbours {
 
 /// Publishes to pipelines that other servers lead.
 pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
-    /// As [`Inlet::publish`], but the sequences needn't be consecutive, and an error may leave some published.
+    /// As [`Inlet::publish`], but the sequences needn't be consecutive, and an error may leave some
+    /// published.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;
 }
 

@@ -340,6 +340,21 @@ fn pages_of_allowed_origins_can_publish() {
 }
 
 #[test]
+fn stages_stay_stopped_after_a_restart_until_they_are_started() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut server = start(scratch.path());
+    let definition = r#"{"name": "sums", "stages": {"check": {"filter": "true"}}}"#;
+    curl(server.address(), "/api/v1/disruptor", definition).expect(201);
+    for (action, state) in [("stop", "stopped"), ("start", "running")] {
+        curl(server.address(), &format!("/api/v1/disruptor/sums/{action}"), "").expect(200);
+        server.stop(Duration::from_secs(30)).expect("stopped");
+        server = start(scratch.path());
+        let details = get(server.address(), "/api/v1/disruptor/sums").expect(200).json();
+        assert_eq!(details["status"]["state"], state);
+    }
+}
+
+#[test]
 fn a_server_with_a_certificate_speaks_https() {
     let scratch = tempfile::tempdir().expect("a directory");
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");

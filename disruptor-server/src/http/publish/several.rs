@@ -91,7 +91,8 @@ enum Target {
     Leader(Leader),
 }
 
-/// Returns the request for one pipeline. Its events get the same ids as here, so a retry may go to any server.
+/// Returns the request for one pipeline. Its events get the same ids as here, so a retry may go to any
+/// server.
 fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> {
     let request = Request::post(format!("/api/v1/disruptor/{pipeline}/events")).body(events.into());
     let mut request = request.expect("the name is that of a pipeline");
