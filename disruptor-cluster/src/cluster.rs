@@ -268,7 +268,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // The last handle may be dropped by one of the runtime's own threads, which can't wait for themselves.
+        // The last handle may be dropped by one of the runtime's own threads, which can't wait for
+        // themselves.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -189,7 +189,8 @@ impl Cluster {
         })
     }
 
-    /// Gives a name to this pipeline. Returns false, and does nothing, if the slot is no longer as it was read.
+    /// Gives a name to this pipeline. Returns false, and does nothing, if the slot is no longer as it was
+    /// read.
     ///
     /// # Errors
     /// As [`list`](Self::list). Without a response from JetStream, the listing may be stored all the same.

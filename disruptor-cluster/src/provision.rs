@@ -78,8 +78,8 @@ impl Cluster {
         self.runtime().block_on(self.delete_log(pipeline, id))
     }
 
-    /// Gives the list and the logs of these pipelines the replicas and the room that they should have. Returns
-    /// a warning for each cause that is left.
+    /// Gives the list and the logs of these pipelines the replicas and the room that they should have.
+    /// Returns a warning for each cause that is left.
     pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
         let list = ("the list of pipelines".to_owned(), list_name(settings), 0);

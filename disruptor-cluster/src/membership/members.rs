@@ -118,7 +118,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Returns the active node that leads this pipeline. If several claim to, the one in the latest epoch does.
+    /// Returns the active node that leads this pipeline. If several claim to, the one in the latest epoch
+    /// does.
     pub fn leader(&self, pipeline: &str) -> Option<&Member> {
         let leading = self.list.iter().filter(|member| member.is_active()).filter_map(|member| {
             let pipeline = member.pipeline(pipeline).filter(|pipeline| pipeline.role == Role::Leader)?;

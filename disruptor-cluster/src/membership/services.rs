@@ -181,7 +181,8 @@ impl Copied {
         Ask { have: self.have, removed: self.removed }
     }
 
-    /// Applies a part. Returns whether the copy now has all changes, or nothing if the part doesn't continue it.
+    /// Applies a part. Returns whether the copy now has all changes, or nothing if the part doesn't continue
+    /// it.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let part = &mut part;
         let (since, removed) = (part.try_get_u64()?, part.try_get_u64()?);

@@ -61,7 +61,8 @@ impl Cluster {
         Ok(self.nats.list(only)?)
     }
 
-    /// Makes the list and this server agree about a name, and returns its slot. The caller has locked changes.
+    /// Makes the list and this server agree about a name, and returns its slot. The caller has locked
+    /// changes.
     pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
         for _ in 0..ATTEMPTS {
             self.ensure_running()?;

@@ -69,7 +69,8 @@ impl Cluster {
         }
     }
 
-    /// Refuses a name that isn't in the list while a server has a replica with it, and is about to restore it.
+    /// Refuses a name that isn't in the list while a server has a replica with it, and is about to restore
+    /// it.
     fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());

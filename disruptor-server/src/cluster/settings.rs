@@ -101,8 +101,8 @@ keys! {
         keep: Option<ByteSize>,
     }
     options {
-        /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default is
-        /// false.
+        /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default
+        /// is false.
         redirect: Option<bool>,
         /// Whether this server gives and takes the lead of pipelines, so that all servers lead about as many.
         /// The default is true.
@@ -115,8 +115,8 @@ keys! {
         nats_credentials_file: Option<PathBuf>,
         /// A file with the seed of a NATS user's nkey (`SU…`).
         nats_nkey_file: Option<PathBuf>,
-        /// The authorities that sign the certificates of the NATS servers, in PEM format. The default is those
-        /// of the system.
+        /// The authorities that sign the certificates of the NATS servers, in PEM format. The default is
+        /// those of the system.
         nats_ca_file: Option<PathBuf>,
         /// This server's certificate for NATS servers that verify their clients, in PEM format.
         nats_certificate_file: Option<PathBuf>,
