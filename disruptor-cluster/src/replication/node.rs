@@ -323,7 +323,9 @@ impl Node {
         let old = Place::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");
         let is_empty = |stream: Stream| stream.first_sequence().is_ok_and(|it| it == stream.next_sequence());
-        if self.open().is_ok_and(is_empty) {
+        let is_cut = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "cut");
+        let has_cut_events = std::fs::read_dir(&journal).into_iter().flatten().flatten().any(is_cut);
+        if !has_cut_events && self.open().is_ok_and(is_empty) {
             // A journal's first sequence can't be changed.
             std::fs::remove_dir_all(journal).map_err(|error| self.failed(&error))?;
         } else {
