@@ -37,8 +37,13 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     let mut looked = (Duration::ZERO, 0);
     // The time that waits for the cluster have added to the plan.
     let mut delay = Duration::ZERO;
+    let (mut begun, mut ended) = (0, 0);
     for (time, begins, planned) in steps {
         let time = time + delay;
+        if begun == ended && time > length {
+            break;
+        }
+        *if begins { &mut begun } else { &mut ended } += 1;
         while start.elapsed() < time {
             thread::sleep(time.saturating_sub(start.elapsed()).min(Duration::from_millis(200)));
             for (host, status) in servers.ended()? {
@@ -78,7 +83,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     if problems.is_empty() {
         problems.extend(recreated.check().err().map(|error| error.to_string()));
     }
-    compare(servers, &client, load, problems, &format!("seed {seed}, {} faults", plan.len()))
+    compare(servers, &client, load, problems, &format!("seed {seed}, {begun} faults"))
 }
 
 /// Waits until events are acknowledged, and all nodes have those from before the call.

@@ -140,10 +140,10 @@ impl Standby<'_> {
         }
         self.takeover.is_due = false;
         let own = &candidate.own;
-        let known = responses.iter().filter(|_| is_rebuild).chain([own]);
+        let known = || responses.iter().chain([own]);
         let last_term = last.as_ref().and_then(Stamp::term).map(|term| term.ballot);
-        let generations = known.clone().map(|it| it.ballot).chain(last_term).map(|ballot| ballot.generation);
-        let epochs = responses.iter().chain([own]).map(|it| it.epoch).chain(last.and_then(|it| it.epoch));
+        let generations = known().map(|it| it.ballot).chain(last_term).map(|ballot| ballot.generation);
+        let epochs = known().map(|it| it.epoch).chain(last.and_then(|it| it.epoch));
         let generation = if is_forced { generations.max().unwrap_or(0) + 1 } else { own.ballot.generation };
         let term = Term {
             ballot: Ballot { generation, epoch: epochs.max().unwrap_or(0) + 1 },
