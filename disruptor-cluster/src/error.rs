@@ -99,7 +99,7 @@ pub enum Error {
         reason: String,
     },
     /// The log no longer has events that this copy needs, and no leader has answered with them.
-    #[error("this copy lacks events from {next} on, and no leader sends them; start a node that has them")]
+    #[error("this replica lacks events from {next} on, and no leader sends them; start a node that has them")]
     Gap {
         /// The first event that is missing.
         next: disruptor_engine::Sequence,

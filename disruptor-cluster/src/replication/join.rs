@@ -12,6 +12,7 @@ use super::node::Next;
 use super::record::{Record, fill};
 use super::snapshot::{Snapshot, download};
 use super::talk::{Ask, Talk};
+use super::term::MIN_QUORUM_VOTERS;
 use crate::Error;
 
 /// The events that are compared at each step of the search for the first one that differs.
@@ -75,6 +76,12 @@ impl StreamCopy<'_> {
             let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
             return Ok(if is_resolved { Step::After(Next::Anew(0)) } else { diverged });
+        }
+        // After a crash, a leader doesn't know its last acknowledgements, and no majority has vouched for them.
+        let may_be_acknowledged =
+            self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
+        if common < end && may_be_acknowledged {
+            return Ok(Step::After(Next::Anew(0)));
         }
         (self.place.next, self.place.needs_snapshot) = (common.min(snapshot.next), true);
         if common < end {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_cluster::replication::{REPLICATE, Role, Status};
+use disruptor_cluster::membership::State;
+use disruptor_cluster::replication::{Details, REPLICATE, Role, Status};
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::disk::{Record, unmark};
@@ -23,6 +24,9 @@ impl From<Error> for Refusal {
         if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
     }
 }
+
+/// How long a request waits for the replicas of a new pipeline.
+const VOTERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cluster {
     /// Creates a pipeline on all servers.
@@ -171,7 +175,15 @@ impl Cluster {
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        self.wait_for(name, |status| status.leader.is_some()).map_err(|reason| {
+        // The first events should have the whole guarantee, too. A server that is slow to join is not awaited.
+        let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
+        let deadline = Instant::now() + VOTERS_TIMEOUT;
+        let is_ready = |status: &Status| {
+            let has_voters = |it: Details| it.is_available && it.voters.len() >= alive.min(3);
+            status.leader.is_some()
+                && (self.details(name).is_some_and(has_voters) || Instant::now() >= deadline)
+        };
+        self.wait_for(name, is_ready).map_err(|reason| {
             let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
             Refusal::Later(problem.help("repeat the request to see whether it works"))
         })
