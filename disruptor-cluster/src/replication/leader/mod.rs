@@ -1,6 +1,8 @@
 //! A node that leads: it writes the events of its stream to the log.
 
 mod commit;
+mod handover;
+mod recovery;
 mod requests;
 
 use std::collections::VecDeque;
@@ -18,10 +20,10 @@ use tokio::time::Instant;
 
 use super::Command;
 use super::backlog::Backlog;
-use super::log::{Answer, Entry, Log};
-use super::node::{Next, Node, PAUSE};
+use super::log::{Answer, Log};
+use super::node::{Next, Node};
 use super::place::Place;
-use super::record::{Encoder, Leader, Record};
+use super::record::{Encoder, Record};
 use super::snapshot::Downloads;
 use super::stamp::Stamp;
 use super::talk;
@@ -271,7 +273,7 @@ impl Leading<'_> {
                 () = self.notes.wait(self.gathered_notes), if self.backlog.is_empty() && !self.has_all => {
                     self.gather()?;
                 }
-                is_intact = probed(&mut self.probe) => self.take_probe(is_intact),
+                is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
                 // Without events to write, nothing else would show that another node leads.
                 Some(beat) = beats.next() => match self.node.talk.read_beat(&beat) {
                     Some((_, Some(term))) if term.ballot > self.term.ballot => return Ok(self.after_end()),
@@ -293,36 +295,6 @@ impl Leading<'_> {
                 },
             }
         }
-    }
-
-    /// Takes no more events, and lets those that are there arrive.
-    fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
-        let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
-        if then == Next::Stop {
-            end.then = then;
-        }
-        self.stream.clone().close();
-    }
-
-    /// Returns what comes after this node has led.
-    fn after_end(&self) -> Next {
-        self.end.as_ref().map_or(Next::Open, |end| end.then)
-    }
-
-    /// Writes the handover once everything is committed. Returns whether it is time to end without one.
-    async fn hand_over(&mut self) -> bool {
-        let Some(End { to, until, .. }) = &self.end else { return false };
-        let is_committed = self.stream.committed() >= self.place.next;
-        let is_sent = self.has_all && self.flights.is_empty() && self.backlog.is_empty() && !self.is_lost;
-        if !(is_sent && is_committed) {
-            return Instant::now() >= *until || self.obstacle().is_some();
-        }
-        let message = self.encoder.record(&Record::Handover { to: to.clone() });
-        // The next leader may begin before this node has closed its files.
-        self.has_handed_over = true;
-        self.tell();
-        self.send(message, Content::Handover, None).await;
-        false
     }
 
     /// Does what needs a moment in which no record is on its way.
@@ -462,99 +434,11 @@ impl Leading<'_> {
         }
     }
 
-    /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
-    async fn recover(&mut self) -> Result<bool, Error> {
-        self.tell();
-        match self.read_back().await {
-            Ok(true) => {
-                // Until the servers have elected one to lead the log, they refuse everything at once.
-                tokio::time::sleep(self.pause).await;
-                self.pause = (self.pause * 2).min(self.node.lease() / 10);
-                self.voters.restart_timeouts(Instant::now());
-                self.next_voters = None;
-                self.begin_epoch().await;
-            }
-            Ok(false) => return Ok(false),
-            Err(error @ Error::Nats { .. }) => {
-                self.lose(&error);
-                self.tell();
-                tokio::time::sleep(PAUSE).await;
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(true)
-    }
-
-    /// Reads what the log has of the records on their way, and prepares to send the others again. Returns
-    /// whether this node still leads.
-    async fn read_back(&mut self) -> Result<bool, Error> {
-        if !self.log.check(self.place).await?.1 {
-            return Err(Error::Log);
-        }
-        loop {
-            let stored = match self.log.get_surely(self.place.log + 1).await? {
-                Entry::Record(stored) => stored,
-                Entry::Next => break,
-                // So much was written since that another node must lead.
-                Entry::Removed => return Ok(false),
-            };
-            let (record, stamp) = (stored.decode()?, &stored.stamp);
-            if stamp.epoch > Some(self.place.epoch()) && stamp.term().is_none_or(|it| it.id != self.term.id) {
-                return Ok(false);
-            }
-            match record {
-                _ if !self.place.counts(&record, stamp) => self.place.skip(),
-                Record::Handover { .. } => return Ok(false),
-                Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
-                _ if !self.place.is_continued_by(stamp) => return Err(Error::Log),
-                _ => {
-                    self.pass(&record, stamp);
-                    self.flights.retain(|flight| flight.number != self.place.log);
-                }
-            }
-        }
-        let size = self.record_size();
-        for flight in self.flights.drain(..).rev() {
-            if let Content::Consumers(record) = flight.content {
-                self.backlog.put_back(record, size);
-            }
-        }
-        (self.bytes, self.is_lost, self.has_all) = (0, false, false);
-        self.sent = (self.place.log, self.place.checksum);
-        self.source.seek(self.place.next);
-        Ok(true)
-    }
-
-    /// Begins a new epoch, so that lost records don't count if they still arrive, or to change the voters.
-    async fn begin_epoch(&mut self) {
-        let last = self.place.leader.clone().expect("the log names this node");
-        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });
-        let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
-        let term = Term { voters, is_rebuild: false, ..self.term.clone() };
-        let message = self.encoder.record(&record);
-        self.send(message, Content::Epoch(record), Some(&term)).await;
-    }
-
     /// Adds what consumers have done and saved to the backlog.
     fn gather(&mut self) -> Result<(), Error> {
         self.gathered_notes = self.notes.saved();
         let size = self.record_size();
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
-    }
-
-    /// Takes the response to a probe: whether the log still reaches as far as it did.
-    fn take_probe(&mut self, is_intact: Result<bool, Error>) {
-        self.probe = None;
-        match is_intact {
-            Ok(true) if self.flights.is_empty() && !self.is_lost => {
-                if self.is_isolated() {
-                    self.voters.restart_timeouts(Instant::now());
-                }
-                (self.contact, self.last_error) = (Instant::now(), None);
-            }
-            Ok(is_intact) => self.is_lost |= !is_intact,
-            Err(error) => self.last_error = Some(error.to_string()),
-        }
     }
 
     /// Sends a heartbeat, gathers what consumers have done, and looks after the other replicas.
@@ -606,14 +490,6 @@ impl Leading<'_> {
 async fn first_answer(flights: &mut VecDeque<Flight>) -> Result<PublishAck, PublishError> {
     match flights.front_mut() {
         Some(flight) => flight.answer.as_mut().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits for the response to a probe. Returns whether the log reaches the record that it must have.
-async fn probed(probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>) -> Result<bool, Error> {
-    match probe {
-        Some((last, known)) => Ok(last.await? >= *known),
         None => std::future::pending().await,
     }
 }

@@ -1,0 +1,111 @@
+//! What a leader does when records are lost on their way, and how it notices a lost log while it is idle.
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::Instant;
+
+use super::{Content, Leading};
+use crate::Error;
+use crate::replication::log::Entry;
+use crate::replication::node::PAUSE;
+use crate::replication::record::{Leader, Record};
+use crate::replication::term::Term;
+
+impl Leading<'_> {
+    /// Reads the log after a record was lost, and begins a new epoch. Returns whether this node still leads.
+    pub(super) async fn recover(&mut self) -> Result<bool, Error> {
+        self.tell();
+        match self.read_back().await {
+            Ok(true) => {
+                // Until the servers have elected one to lead the log, they refuse everything at once.
+                tokio::time::sleep(self.pause).await;
+                self.pause = (self.pause * 2).min(self.node.lease() / 10);
+                self.voters.restart_timeouts(Instant::now());
+                self.next_voters = None;
+                self.begin_epoch().await;
+            }
+            Ok(false) => return Ok(false),
+            Err(error @ Error::Nats { .. }) => {
+                self.lose(&error);
+                self.tell();
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    /// Reads what the log has of the records on their way, and prepares to send the others again. Returns
+    /// whether this node still leads.
+    async fn read_back(&mut self) -> Result<bool, Error> {
+        if !self.log.check(self.place).await?.1 {
+            return Err(Error::Log);
+        }
+        loop {
+            let stored = match self.log.get_surely(self.place.log + 1).await? {
+                Entry::Record(stored) => stored,
+                Entry::Next => break,
+                // So much was written since that another node must lead.
+                Entry::Removed => return Ok(false),
+            };
+            let (record, stamp) = (stored.decode()?, &stored.stamp);
+            if stamp.epoch > Some(self.place.epoch()) && stamp.term().is_none_or(|it| it.id != self.term.id) {
+                return Ok(false);
+            }
+            match record {
+                _ if !self.place.counts(&record, stamp) => self.place.skip(),
+                Record::Handover { .. } => return Ok(false),
+                Record::Leader(_) if stamp.term().is_none_or(|it| it.id != self.term.id) => return Ok(false),
+                _ if !self.place.is_continued_by(stamp) => return Err(Error::Log),
+                _ => {
+                    self.pass(&record, stamp);
+                    self.flights.retain(|flight| flight.number != self.place.log);
+                }
+            }
+        }
+        let size = self.record_size();
+        for flight in self.flights.drain(..).rev() {
+            if let Content::Consumers(record) = flight.content {
+                self.backlog.put_back(record, size);
+            }
+        }
+        (self.bytes, self.is_lost, self.has_all) = (0, false, false);
+        self.sent = (self.place.log, self.place.checksum);
+        self.source.seek(self.place.next);
+        Ok(true)
+    }
+
+    /// Begins a new epoch, so that lost records don't count if they still arrive, or to change the voters.
+    pub(super) async fn begin_epoch(&mut self) {
+        let last = self.place.leader.clone().expect("the log names this node");
+        let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });
+        let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
+        let term = Term { voters, is_rebuild: false, ..self.term.clone() };
+        let message = self.encoder.record(&record);
+        self.send(message, Content::Epoch(record), Some(&term)).await;
+    }
+
+    /// Takes the response to a probe: whether the log still reaches as far as it did.
+    pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
+        self.probe = None;
+        match is_intact {
+            Ok(true) if self.flights.is_empty() && !self.is_lost => {
+                if self.is_isolated() {
+                    self.voters.restart_timeouts(Instant::now());
+                }
+                (self.contact, self.last_error) = (Instant::now(), None);
+            }
+            Ok(is_intact) => self.is_lost |= !is_intact,
+            Err(error) => self.last_error = Some(error.to_string()),
+        }
+    }
+}
+
+/// Waits for the response to a probe. Returns whether the log reaches the record that it must have.
+pub(super) async fn probed(
+    probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>,
+) -> Result<bool, Error> {
+    match probe {
+        Some((last, known)) => Ok(last.await? >= *known),
+        None => std::future::pending().await,
+    }
+}
