@@ -68,8 +68,8 @@ pub enum Error {
     Log,
     /// Too few replicas answer to acknowledge events, or to tell which has the longest history.
     #[error(
-        "too few replicas answer; start the servers {}. If they are lost for good, run `disruptor cluster \
-         resolve {pipeline}` on the server with the most events",
+        "too few replicas answer; see that the servers {} run and reach NATS. If they are lost for good, \
+         run `disruptor cluster resolve {pipeline}` on the server with the most events",
         missing.join(", ")
     )]
     NoQuorum {

@@ -90,7 +90,11 @@ impl Candidate {
         let own = &self.own;
         let is_better = |it: &Standing| (it.history, it.is_attached) > (own.history, own.is_attached);
         let has_better = responses.iter().any(|it| it.can_lead && is_better(it));
-        if has_better && self.is_patient || own.is_blank() && responses.iter().any(|it| it.end() > 0) {
+        let is_overruled = responses.iter().any(|it| it.ballot.generation > own.ballot.generation);
+        if is_overruled
+            || has_better && self.is_patient
+            || own.is_blank() && responses.iter().any(|it| it.end() > 0)
+        {
             return Verdict::Defer;
         }
         let needed = match (self.has_quorum(), own.is_attached) {

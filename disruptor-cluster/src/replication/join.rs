@@ -72,7 +72,9 @@ impl StreamCopy<'_> {
             return Ok(Step::After(Next::Anew(0)));
         }
         if common < self.promised() {
-            let is_resolved = term.is_some_and(|it| it.ballot.generation > self.place.ballot().generation);
+            // A choice doesn't cover a term that may have begun after it.
+            let own = self.place.ballot();
+            let is_resolved = term.is_some_and(|it| it.ballot.generation > own.generation.max(own.epoch));
             let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
             return Ok(if is_resolved { Step::After(Next::Anew(0)) } else { diverged });

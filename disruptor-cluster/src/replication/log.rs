@@ -25,6 +25,7 @@ use futures_util::stream::FuturesUnordered;
 use super::place::Place;
 use super::record::Record;
 use super::stamp::Stamp;
+use super::term::majority;
 use crate::provision::log_subject;
 use crate::{Cluster, Error};
 
@@ -190,6 +191,18 @@ impl Log {
     /// Returns the number of the last record.
     pub(crate) async fn last(&self) -> Result<u64, Error> {
         Ok(self.state().await?.last_sequence)
+    }
+
+    /// Does the same, but fails if records couldn't be written. The server that leads the log goes on
+    /// responding for some ten seconds after it has lost the others.
+    pub(crate) async fn probe(&self) -> Result<u64, Error> {
+        let info = self.info().await?;
+        let others = info.cluster.map(|cluster| cluster.replicas).unwrap_or_default();
+        let heard = others.iter().filter(|other| !other.offline && other.active < SILENT).count();
+        if 1 + heard < majority(1 + others.len()) {
+            return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
+        }
+        Ok(info.state.last_sequence)
     }
 
     async fn state(&self) -> Result<stream::State, Error> {

@@ -3,6 +3,7 @@
 //! | header | value |
 //! |---|---|
 //! | `Disruptor-Epoch` | the epoch of the leader that wrote the record |
+//! | `Disruptor-Generation` | its [generation](super::term::Ballot::generation), unless that is 0 |
 //! | `Disruptor-Checksum` | that of the record that it continues, and its own: 8 hexadecimal digits each |
 //! | `Disruptor-Term` | in the first record of an epoch: the [`Term`] as JSON |
 //!
@@ -14,6 +15,7 @@ use async_nats::HeaderMap;
 use super::term::Term;
 
 const EPOCH: &str = "Disruptor-Epoch";
+const GENERATION: &str = "Disruptor-Generation";
 const CHECKSUM: &str = "Disruptor-Checksum";
 const TERM: &str = "Disruptor-Term";
 
@@ -28,6 +30,7 @@ pub(crate) struct Link {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) epoch: Option<u64>,
+    pub(crate) generation: u64,
     pub(crate) link: Option<Link>,
     /// The term as it is written, which later versions may extend.
     term: Option<String>,
@@ -36,10 +39,14 @@ pub(crate) struct Stamp {
 impl Stamp {
     pub(crate) fn new(message: &[u8], epoch: u64, previous: Option<u32>, term: Option<&Term>) -> Self {
         let term = term.map(|term| serde_json::to_string(term).expect("it is plain data"));
-        let mut stamp = Self { epoch: Some(epoch), link: None, term };
+        let mut stamp = Self { epoch: Some(epoch), generation: 0, link: None, term };
         let previous = previous.unwrap_or(0);
         stamp.link = Some(Link { previous, own: stamp.compute(previous, message) });
         stamp
+    }
+
+    pub(crate) fn of_generation(self, generation: u64) -> Self {
+        Self { generation, ..self }
     }
 
     fn compute(&self, previous: u32, message: &[u8]) -> u32 {
@@ -68,14 +75,19 @@ impl Stamp {
             let [previous, own] = [previous, own].map(|digits| u32::from_str_radix(digits, 16).ok());
             Some(Link { previous: previous?, own: own? })
         });
-        Self { epoch: text(EPOCH).and_then(|it| it.parse().ok()), link, term: text(TERM).map(str::to_owned) }
+        let number = |name| text(name).and_then(|digits| digits.parse().ok());
+        let (epoch, generation) = (number(EPOCH), number(GENERATION).unwrap_or(0));
+        Self { epoch, generation, link, term: text(TERM).map(str::to_owned) }
     }
 
     pub(crate) fn headers(&self) -> HeaderMap {
         let link = self.link.map(|link| format!("{:08x} {:08x}", link.previous, link.own));
         let epoch = self.epoch.map(|epoch| epoch.to_string());
+        let generation = (self.generation > 0).then(|| self.generation.to_string());
         let mut headers = HeaderMap::new();
-        for (name, value) in [(EPOCH, &epoch), (CHECKSUM, &link), (TERM, &self.term)] {
+        for (name, value) in
+            [(EPOCH, &epoch), (GENERATION, &generation), (CHECKSUM, &link), (TERM, &self.term)]
+        {
             if let Some(value) = value {
                 headers.insert(name, value.as_str());
             }
@@ -90,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_checksum_covers_the_message_and_everything_before_it() {
-        let stamp = Stamp::new(b"sell 5", 3, Some(7), None);
+        let stamp = Stamp::new(b"sell 5", 3, Some(7), None).of_generation(2);
         let read = Stamp::read(&stamp.headers());
         assert_eq!(read, stamp);
         assert!(read.fits(b"sell 5") && !read.fits(b"sell 6"));

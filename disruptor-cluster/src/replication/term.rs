@@ -13,7 +13,7 @@ pub(super) const MIN_QUORUM_VOTERS: usize = 3;
 /// Orders terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
-    /// How often an operator has chosen the history. That choice outranks every earlier term.
+    /// The epoch in which an operator has last chosen the history, or 0. That choice outranks other terms.
     pub(crate) generation: u64,
     /// The term's first epoch.
     pub(crate) epoch: u64,

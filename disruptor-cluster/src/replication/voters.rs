@@ -10,7 +10,7 @@ use super::talk::Ack;
 use super::term::{MIN_QUORUM_VOTERS, majority};
 
 /// The leases after which a voter that doesn't keep up is dropped, if three others remain.
-const SURPLUS_LEASES: u32 = 10;
+const SURPLUS_LEASES: u32 = 2;
 
 #[derive(Debug)]
 struct Peer {

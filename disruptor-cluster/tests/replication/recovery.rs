@@ -287,3 +287,69 @@ fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
         }
     });
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn servers_that_return_do_not_undo_a_resolve() {
+    within("servers that return do not undo a resolve", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start_nats(&scratch);
+        let [mut a, mut b, mut c] = three(&server, &scratch);
+        a.publish(&["1"]);
+        c.wait_to_have(1);
+        a.kill();
+        b.kill();
+        c.resolve();
+        c.publish(&["2"]);
+        c.kill();
+        // They are a majority of the voters that they know.
+        for node in [&mut a, &mut b] {
+            node.resume(&server);
+        }
+        until("one sees the later history", || {
+            let statuses = [&a, &b].map(|node| node.replication().status());
+            assert!(statuses.iter().all(|status| status.role == Role::Standby), "{statuses:?}");
+            statuses.iter().any(|it| it.problem.as_ref().is_some_and(|it| it.contains("lacks events")))
+        });
+        c.resume(&server);
+        for node in [&a, &b] {
+            node.wait_to_have(2);
+            assert_eq!(node.events(), ["1", "2"]);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_crashed_leader_knows_its_last_acknowledged_event_when_the_others_have_lost_it() {
+    within("a crashed leader knows its last acknowledged event when the others have lost it", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (mut server, path) = (start_nats(&scratch), |name: &str| scratch.path().join(name));
+        let [mut a, mut b, mut c] = three(&server, &scratch);
+        for (name, node) in [("b", &mut b), ("c", &mut c)] {
+            node.kill();
+            copy(&path(name), &path(name).with_extension("backup"));
+            node.resume(&server);
+        }
+        a.lead();
+        a.publish(&["acknowledged"]);
+        // A node that ends stores its position, which a crash doesn't.
+        let position = std::fs::read(path("a/consumers/replicate/position")).expect("it is there");
+        server.kill();
+        [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+        std::fs::write(path("a/consumers/replicate/position"), position).expect("it is written");
+        std::fs::remove_dir_all(path("nats")).expect("it is removed");
+        server.resume();
+        for (name, node) in [("b", &mut b), ("c", &mut c)] {
+            copy(&path(name).with_extension("backup"), &path(name));
+            node.resume(&server);
+        }
+        b.lead();
+        b.publish(&["other"]);
+        a.resume(&server);
+        until("it is reported", || {
+            a.replication().status().problem.is_some_and(|it| it.contains("different"))
+        });
+        assert_eq!(a.events(), ["acknowledged"]);
+    });
+}

@@ -2,6 +2,9 @@
 //!
 //! The file has two records of 24 bytes, each in its own block: a counter, the number, and a checksum of
 //! both. The record with the higher counter is valid. If a write is torn, the other record is still whole.
+//!
+//! Behind the older record may stand a third one, with the counter of the newer. It has a later number that
+//! wasn't synced, and survives the end of the process but perhaps not a power failure.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,6 +15,9 @@ use disruptor_runtime::Sequence;
 use crate::{Error, files};
 
 const BLOCK: u64 = 4096;
+
+/// Where the record that isn't synced stands in its block.
+const UNSYNCED_OFFSET_BYTES: u64 = 512;
 
 /// A stored sequence.
 #[derive(Debug)]
@@ -25,17 +31,20 @@ impl Record {
     /// Opens the file. Also returns the stored sequence, if there is one.
     pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>), Error> {
         let file = files::open_or_create(path)?;
-        let mut newest = (0, None);
-        for place in 0..2 {
+        let read = |offset: u64| {
             let mut bytes = [0; 24];
-            if file.read_exact_at(&mut bytes, place * BLOCK).is_ok()
-                && let Some((writes, sequence)) = decode(&bytes)
-                && writes > newest.0
-            {
-                newest = (writes, Some(sequence));
-            }
-        }
-        Ok((Self { file, path: path.to_owned(), writes: newest.0 }, newest.1))
+            file.read_exact_at(&mut bytes, offset).ok().and_then(|()| decode(&bytes))
+        };
+        let synced = [0, BLOCK].into_iter().filter_map(read).max();
+        let writes = synced.map_or(0, |(writes, _)| writes);
+        let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
+        let sequence = unsynced.or(synced).map(|(_, sequence)| sequence);
+        Ok((Self { file, path: path.to_owned(), writes }, sequence))
+    }
+
+    /// Writes a sequence without waiting for the disk.
+    pub(super) fn write_unsynced(&self, sequence: Sequence) -> Result<(), Error> {
+        files::write_at(&self.file, &self.path, &encode(self.writes, sequence), unsynced_offset(self.writes))
     }
 
     /// Stores a sequence durably.
@@ -45,6 +54,10 @@ impl Record {
         files::write_at(&self.file, &self.path, &bytes, self.writes % 2 * BLOCK)?;
         files::sync(&self.file, &self.path)
     }
+}
+
+fn unsynced_offset(writes: u64) -> u64 {
+    (writes + 1) % 2 * BLOCK + UNSYNCED_OFFSET_BYTES
 }
 
 fn encode(writes: u64, sequence: Sequence) -> [u8; 24] {
@@ -65,6 +78,20 @@ fn decode(bytes: &[u8; 24]) -> Option<(u64, Sequence)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unsynced_sequence_holds_until_the_next_stored_one() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("position");
+        let (mut record, _) = Record::open(&path).expect("opened");
+        record.store(5).expect("stored");
+        record.write_unsynced(9).expect("written");
+        assert_eq!(Record::open(&path).expect("opened").1, Some(9));
+        for sequence in [3, 4] {
+            record.store(sequence).expect("stored");
+            assert_eq!(Record::open(&path).expect("opened").1, Some(sequence));
+        }
+    }
 
     #[test]
     fn a_torn_write_leaves_the_sequence_before() {

@@ -91,6 +91,11 @@ impl Named {
         self.position.store(position, Ordering::Release);
     }
 
+    /// Writes a position so that it survives the end of the process, without waiting for the disk.
+    pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
+        lock(&self.stored).write_unsynced(position)
+    }
+
     /// Syncs the exceptions, and then stores the position above them.
     pub(crate) fn store(&self) -> Result<(), Error> {
         let Some(position) = self.position() else { return Ok(()) };

@@ -150,6 +150,10 @@ impl Source {
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         if named.position() != Some(next) {
+            if self.consumer.core.is_confirmer(named) {
+                // After a crash, this tells acknowledged events from those that may be cut off.
+                named.write_unsynced(next)?;
+            }
             named.move_to(next);
             self.consumer.core.has_moved(named, next);
         }

@@ -82,7 +82,8 @@ impl Cluster {
                 Step::MoveAside => self.move_aside(name)?,
             }
         }
-        Err(Refusal::Later(Problem::new(format!("other servers keep changing the pipeline `{name}`"))))
+        let text = format!("the list in NATS doesn't keep the entry of the pipeline `{name}`");
+        Err(Refusal::Later(Problem::new(text).help("see that most NATS servers run, and try again")))
     }
 
     fn step(&self, name: &str, slot: &Slot, list: &List) -> Step {

@@ -378,7 +378,7 @@ impl Leading<'_> {
     /// Sends a record. With a term, it is the first of the next epoch.
     async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
-        let stamp = Stamp::new(&message, epoch, self.sent.1, term);
+        let stamp = Stamp::new(&message, epoch, self.sent.1, term).of_generation(self.term.ballot.generation);
         match self.log.append(message, &stamp, self.sent.0).await {
             Ok(answer) => {
                 self.sent = (self.sent.0 + 1, stamp.checksum());
@@ -449,7 +449,7 @@ impl Leading<'_> {
             self.gather()?;
         }
         if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
-            self.probe = Some((self.log.last().boxed_local(), self.place.log));
+            self.probe = Some((self.log.probe().boxed_local(), self.place.log));
         }
         self.downloads.forget_old();
         self.check_fitness();

@@ -350,8 +350,8 @@ impl Standby<'_> {
             self.store()?;
         }
         let standing = self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
-        self.acknowledge(standing.can_lead).await;
         self.confirm()?;
+        self.acknowledge(standing.can_lead).await;
         self.tell();
         if self.is_unsaved && self.stored.0.elapsed() >= INTERVAL {
             self.store()?;

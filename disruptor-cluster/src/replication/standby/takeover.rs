@@ -1,5 +1,6 @@
 //! How a standby becomes the leader: behind the log's last record, or by rebuilding the log from its replica.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -141,12 +142,11 @@ impl Standby<'_> {
         self.takeover.is_due = false;
         let own = &candidate.own;
         let known = || responses.iter().chain([own]);
-        let last_term = last.as_ref().and_then(Stamp::term).map(|term| term.ballot);
-        let generations = known().map(|it| it.ballot).chain(last_term).map(|ballot| ballot.generation);
-        let epochs = known().map(|it| it.epoch).chain(last.and_then(|it| it.epoch));
-        let generation = if is_forced { generations.max().unwrap_or(0) + 1 } else { own.ballot.generation };
+        let epochs = known().flat_map(|it| [it.epoch, it.ballot.generation]);
+        let logged = last.iter().flat_map(|it| [it.epoch.unwrap_or(0), it.generation]);
+        let epoch = epochs.chain(logged).max().unwrap_or(0) + 1;
         let term = Term {
-            ballot: Ballot { generation, epoch: epochs.max().unwrap_or(0) + 1 },
+            ballot: Ballot { generation: if is_forced { epoch } else { own.ballot.generation }, epoch },
             id: random_id(),
             basis: own.history,
             voters: if is_forced { vec![own.node.clone()] } else { candidate.next_voters(&responses) },
@@ -195,15 +195,20 @@ impl Standby<'_> {
         last: Option<&Stamp>,
     ) -> bool {
         let place = &self.copy.place;
-        // Without three voters, only the log can show that others have gone on without this replica.
-        let is_outrun = candidate.voters.len() < MIN_QUORUM_VOTERS
-            && last.is_some_and(|last| {
-                let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
-                let is_further = after > place.log && !place.is_leader();
-                !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false)
-            });
+        let is_outrun = last.is_some_and(|last| {
+            let is_own_bid = last.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
+            let is_further = after > place.log && !place.is_leader();
+            let is_ahead = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
+            match last.generation.cmp(&place.ballot().generation) {
+                // An operator has chosen another history, so the voters that this replica knows don't count.
+                Ordering::Greater => true,
+                // Without three voters, only the log can show that others have gone on without this replica.
+                Ordering::Equal => is_ahead && candidate.voters.len() < MIN_QUORUM_VOTERS,
+                Ordering::Less => false,
+            }
+        });
         let problem = match candidate.judge(responses) {
-            Verdict::Stand if is_outrun => Some(Error::Gap { next: place.next }),
+            Verdict::Stand | Verdict::Missing(_) if is_outrun => Some(Error::Gap { next: place.next }),
             Verdict::Stand => return true,
             Verdict::Defer => self.is_detached.then_some(Error::Log),
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
@@ -227,7 +232,8 @@ impl Standby<'_> {
         });
         self.takeover.bid = Some(term.id);
         let message = Encoder::default().record(&record);
-        let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term));
+        let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term))
+            .of_generation(term.ballot.generation);
         let response = self.log.append(message, &stamp, after).await?;
         // Without a response, the log shows whether this node leads.
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
