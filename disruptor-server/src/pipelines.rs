@@ -135,7 +135,19 @@ pub(crate) struct Pipelines {
 impl Pipelines {
     /// Opens all pipelines in this directory. If one can't be opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
-        fs::create_dir_all(directory)?;
+        match fs::create_dir_all(directory) {
+            // It is a link that can't be followed, and the next step says why.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created?,
+        }
+        let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
+        if rustix::process::geteuid().is_root() && owner != 0 {
+            let path = directory.display();
+            crate::app::log(format_args!(
+                "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
+                 afterwards, run `chown -R {owner} {path}/`"
+            ));
+        }
         let (mut open, mut failed) = (BTreeMap::new(), BTreeMap::new());
         for entry in fs::read_dir(directory)? {
             let entry = entry?;

@@ -504,7 +504,8 @@ pub(crate) fn read_definition(directory: &Path) -> Result<Definition, Vec<Proble
         // This isn't a file that the user has written, so the place belongs to the reason.
         let named = |problem: Problem| {
             let text = Problem { help: None, ..problem }.to_string();
-            Problem::new(text).help("correct or restore this file; the events beside it are whole")
+            let help = "correct or restore this file, or let the server's user own it; the events beside it are whole";
+            Problem::new(text).help(help)
         };
         error.problems.into_iter().map(named).collect()
     })

@@ -128,7 +128,7 @@ impl Standby<'_> {
             own: self.node.show(self.copy.place, self.copy.replica.next_sequence(), !is_rebuild),
             voters: self.copy.place.voters(),
             is_quorum: self.copy.is_quorum,
-            is_patient: !(self.takeover.is_due && !is_rebuild)
+            is_patient: (is_rebuild || !self.takeover.is_due)
                 && self.takeover.heard.elapsed() < lease * PATIENT_LEASES,
         };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
