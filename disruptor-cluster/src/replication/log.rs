@@ -197,9 +197,11 @@ impl Log {
     /// responding for some ten seconds after it has lost the others.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
-        let others = info.cluster.map(|cluster| cluster.replicas).unwrap_or_default();
+        // While no server leads the log, any of them may respond.
+        let led = info.cluster.filter(|cluster| cluster.leader.is_some());
+        let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
         let heard = others.iter().filter(|other| !other.offline && other.active < SILENT).count();
-        if 1 + heard < majority(1 + others.len()) {
+        if 1 + heard < majority(info.config.num_replicas) {
             return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
         }
         Ok(info.state.last_sequence)
