@@ -495,7 +495,9 @@ fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
         let mut pair = Pair::started(|_, _| {});
         pair.create(A, json!({"name": "orders"}));
         pair.call(A, PUBLISH, &[], "1").expect(200);
-        pair.wait(A, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["voters"] == json!(["a", "b"]));
+        // They are listed in the order in which they joined.
+        let both = [json!(["a", "b"]), json!(["b", "a"])];
+        pair.wait(A, "/api/v1/cluster", |cluster| both.contains(&cluster["pipelines"][0]["voters"]));
         pair.promote(B, "orders");
         pair.call(B, "POST /api/v1/cluster/pipelines/other/resolve", &[], "").expect(404);
         let metric = |pair: &Pair, node, name: &str| {
