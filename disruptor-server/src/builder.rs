@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use disruptor_engine::{Engine, MessageType};
 
-use crate::http::Engines;
+use crate::observe::Engines;
 use crate::pipeline::{Definition, Stage, StageKinds};
 use crate::server::read_config;
 use crate::{ClusterOptions, ClusterSettings, Error, Server, Token};

@@ -67,7 +67,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let written: Value = document.get()?;
     let mut server = json!(config.server);
     if server["bind"].is_null() {
-        server["bind"] = crate::server::ADDRESS.into();
+        server["bind"] = crate::settings::ADDRESS.into();
     }
     if let Some(cluster) = &config.server.cluster {
         server["cluster"] = cluster.to_shown();

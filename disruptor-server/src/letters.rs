@@ -11,18 +11,27 @@ use std::fmt::Write;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{DeadLetter, DeadLetters, Error, Sequence, Stream};
 
-use crate::alerts::OpenLetters;
-use crate::app::lock;
+use crate::util::lock;
 
 /// The number of notes among which the lines are divided, by their event. Each change writes a whole note.
 const NOTES: usize = 64;
 
 /// File systems round the time of a change down by at most this.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
+
+/// The dead letters of a pipeline that nobody has dealt with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OpenLetters {
+    pub(crate) count: u64,
+    /// When a stage gave up on the oldest one.
+    pub(crate) since: SystemTime,
+    /// The stage and the reason of the newest one.
+    pub(crate) last: (String, String),
+}
 
 /// What was done about a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

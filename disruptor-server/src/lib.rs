@@ -13,39 +13,39 @@
 
 #![forbid(unsafe_code)]
 
-mod alerts;
 mod app;
 mod auth;
 mod builder;
+mod clients;
 mod cluster;
 mod config;
 mod error;
-mod history;
 mod http;
 mod inlet;
 mod input;
 mod letters;
 mod lines;
 mod local;
-mod outages;
+mod observe;
+mod peers;
 pub mod pipeline;
 mod pipelines;
 mod server;
 mod settings;
 mod text;
+mod tls;
 mod traces;
-mod watch;
+mod util;
 
-pub use alerts::{Alert, AlertKind, AlertLevel};
 pub use auth::{Role, Token};
 pub use builder::Builder;
-pub use cluster::{ClusterOptions, ClusterSettings};
 pub use config::{ConfigSetting, config_schema, config_settings};
 pub use error::Error;
 pub use http::openapi;
 pub use local::{Local, try_file};
+pub use observe::alerts::{Alert, AlertKind, AlertLevel};
 pub use server::Server;
-pub use settings::{Limits, Settings, Tls};
+pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
 /// Compiles the program of this page.
 #[cfg(doctest)]

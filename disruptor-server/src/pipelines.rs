@@ -8,10 +8,9 @@ use std::{fs, io};
 
 use disruptor_engine::{Message, Options, PublishError, Publisher, Receipt, Stream};
 
-use crate::app::lock;
-use crate::cluster::{Cluster, is_replica, moved_aside_from};
 use crate::letters::Settled;
-use crate::pipeline::{Definition, Pipeline, Problem, STREAM, StageKinds, remove_directory};
+use crate::pipeline::{Definition, Pipeline, Problem, STREAM, StageKinds, read_definition, remove_directory};
+use crate::util::{lock, log};
 
 /// The longest time that a request waits for a full ring, before it is asked to come again.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -118,6 +117,28 @@ impl From<Vec<Problem>> for Refusal {
     }
 }
 
+/// The file in a replicated pipeline's directory that has its entry in the cluster's list.
+pub(crate) const RECORD: &str = "declaration.json";
+
+/// Whether the directory belongs to a replicated pipeline.
+pub(crate) fn is_replica(directory: &Path) -> bool {
+    directory.join(RECORD).exists() || read_definition(directory).is_ok_and(|it| it.is_replicated())
+}
+
+/// Returns the pipeline whose directory was moved aside under this name.
+pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
+    name.split_once(".aside-").map(|(pipeline, _)| pipeline)
+}
+
+/// Manages the replicated pipelines: every change of one goes through the cluster.
+pub(crate) trait Replicated: Send + Sync {
+    /// Whether this server has a replica of the pipeline, even one that doesn't run now.
+    fn has(&self, name: &str) -> bool;
+    fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
+    fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal>;
+    fn delete(&self, name: &str) -> Result<bool, Refusal>;
+}
+
 /// All pipelines of a server. Each has a directory with its name.
 #[derive(Debug)]
 pub(crate) struct Pipelines {
@@ -129,7 +150,7 @@ pub(crate) struct Pipelines {
     /// Held while a pipeline is created or deleted.
     changes: Mutex<()>,
     /// The cluster to which the server belongs.
-    cluster: OnceLock<Weak<Cluster>>,
+    cluster: OnceLock<Weak<dyn Replicated>>,
 }
 
 impl Pipelines {
@@ -143,7 +164,7 @@ impl Pipelines {
         let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
         if rustix::process::geteuid().is_root() && owner != 0 {
             let path = directory.display();
-            crate::app::log(format_args!(
+            log(format_args!(
                 "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
                  afterwards, run `chown -R {owner} {path}/`"
             ));
@@ -328,12 +349,12 @@ impl Pipelines {
     }
 
     /// Tells the pipelines to which cluster the server belongs.
-    pub(crate) fn join(&self, cluster: Weak<Cluster>) {
+    pub(crate) fn join(&self, cluster: Weak<dyn Replicated>) {
         self.cluster.set(cluster).expect("a server starts once");
     }
 
     /// Returns the cluster to which the server belongs.
-    pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
+    fn cluster(&self) -> Option<Arc<dyn Replicated>> {
         self.cluster.get().and_then(Weak::upgrade)
     }
 

@@ -17,14 +17,13 @@ use tokio::task::JoinHandle;
 use crate::app::App;
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::observe::{Observer, Watch};
 use crate::pipeline::{Definition, StageKinds};
 use crate::pipelines::{Created, Pipelines, Refusal};
+use crate::settings::ADDRESS;
 use crate::traces::Traces;
-use crate::watch::{Past, Watch};
-use crate::{Builder, Error, http};
-
-/// The default address.
-pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
+use crate::util::log;
+use crate::{Builder, Error, http, tls};
 
 /// The most threads that serve requests, unless the configuration says otherwise. By default they are half as
 /// many as there are processors: journals and stages have threads, too, and answers are late if all of them
@@ -40,7 +39,6 @@ pub struct Server {
     address: SocketAddr,
     connections: JoinHandle<()>,
     builder: Builder,
-    cluster: Option<Arc<Cluster>>,
     /// Sends the last spans when it is dropped.
     traces: Option<Traces>,
 }
@@ -78,7 +76,7 @@ impl Server {
         if !local.ip().is_loopback() && config.server.tokens.is_empty() {
             return Err(Error::Open { address });
         }
-        let acceptor = http::acceptor(config.server.tls.as_ref())?;
+        let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let traces = builder.traces.as_deref().map(Traces::start).transpose()?;
         let pipelines = Pipelines::open(&builder.data, kinds)
             .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
@@ -91,19 +89,20 @@ impl Server {
             }
             None => None,
         };
+        let observer = Observer::open(Arc::clone(&pipelines), cluster.clone(), builder.engines.clone());
         let app = Arc::new(App::new(
             pipelines,
-            builder.engines.clone(),
-            Past::open(&builder.data),
+            cluster,
+            Arc::new(observer),
             config.server.clone(),
             acceptor,
             builder.logs,
         ));
         create_pipelines(&app, config)?;
-        let watch = Watch::start(Arc::clone(&app)).map_err(Error::Start)?;
+        let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
         let router = http::routes(Arc::clone(&app));
         let connections = runtime.spawn(http::serve(listener, Arc::clone(&app), router));
-        Ok(Self { watch, runtime, app, address: local, connections, builder, cluster, traces })
+        Ok(Self { watch, runtime, app, address: local, connections, builder, traces })
     }
 
     /// Returns the address on which the server listens.
@@ -122,7 +121,7 @@ impl Server {
         if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
             return Err(Error::Open { address: self.address.to_string() });
         }
-        let acceptor = http::acceptor(config.server.tls.as_ref())?;
+        let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let settings = config.server.clone();
         self.app.pipelines.set_kinds(kinds);
         create_pipelines(&self.app, config)?;
@@ -154,8 +153,8 @@ impl Server {
                 break;
             }
             match self.reload() {
-                Ok(()) => self.app.log(format_args!("reloaded the configuration")),
-                Err(error) => self.app.log(format_args!("kept the old configuration: {error}")),
+                Ok(()) => log(format_args!("reloaded the configuration")),
+                Err(error) => log(format_args!("kept the old configuration: {error}")),
             }
         }
         notify("STOPPING=1");
@@ -178,14 +177,14 @@ impl Server {
     /// Returns [`Error::Busy`] if `limit` has passed before. Everything that was acknowledged is on the disk.
     pub fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
-        let Self { watch, runtime, app, connections, cluster, traces, .. } = self;
+        let Self { watch, runtime, app, connections, traces, .. } = self;
         app.stop();
         drop(watch);
-        app.past.save(&app);
+        app.observer.save();
         let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
         let left = || deadline.saturating_duration_since(Instant::now());
         // Another server takes over what this one leads.
-        let mut stages = cluster.map_or_else(Vec::new, |cluster| cluster.stop(left()));
+        let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
         stages.extend(app.pipelines.close(left()));
         drop(traces);
         runtime.shutdown_background();
@@ -218,7 +217,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         let name = definition.name.clone();
         if definition.is_replicated()
-            && let Some(cluster) = app.pipelines.cluster()
+            && let Some(cluster) = &app.cluster
         {
             cluster.want(definition);
             continue;
@@ -232,7 +231,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             Ok(Created::New(_) | Created::Known(_)) => {}
             Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if is_bare => {}
             Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
-                app.log(format_args!(
+                log(format_args!(
                     "pipeline `{name}` keeps its old definition: `disruptor pipeline apply` changes it"
                 ));
             }
@@ -241,14 +240,13 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             Err(refusal) => return Err(Error::Config(ConfigError { problems: refusal.problems() })),
         }
     }
-    let cluster = app.pipelines.cluster();
     for (name, problems) in app.pipelines.failures() {
-        if cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
+        if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
             // It is being opened.
             continue;
         }
         for problem in problems {
-            app.log(format_args!("pipeline `{name}` can't be opened: {problem}"));
+            log(format_args!("pipeline `{name}` can't be opened: {problem}"));
         }
     }
     Ok(())

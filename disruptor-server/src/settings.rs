@@ -1,5 +1,7 @@
 //! The settings of the server itself, as the table `server` of a configuration has them.
 
+mod cluster;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,7 +10,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Token;
-use crate::cluster::{ClusterOptions, ClusterSettings, ClusterTable};
+use cluster::ClusterTable;
+pub use cluster::{ClusterOptions, ClusterSettings};
+
+/// The default address.
+pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
 
 /// The settings of the server. A reload takes all of them but the address and the number of threads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]

@@ -11,7 +11,7 @@ use disruptor_cluster::replication::{Role, Status};
 use disruptor_engine::Sequence;
 
 use super::{Cluster, Replica};
-use crate::app::{lock, log};
+use crate::util::{lock, log};
 
 /// How long servers and leaders stay as they are before anything moves.
 const CALM: Duration = Duration::from_secs(10);

@@ -15,8 +15,7 @@ use disruptor_cluster::replication::copy_id;
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{Pipeline, STREAM, read_definition, replace_file};
-
-const RECORD: &str = "declaration.json";
+use crate::pipelines::{RECORD, is_replica};
 
 /// The file in a stream's directory that makes it a replica.
 const PLACE: &str = "replica.json";
@@ -94,19 +93,9 @@ pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the directory belongs to a replicated pipeline.
-pub(crate) fn is_replica(directory: &Path) -> bool {
-    directory.join(RECORD).exists() || read_definition(directory).is_ok_and(|it| it.is_replicated())
-}
-
 /// Whether it belongs to a local one. So does one whose definition can't be read.
 pub(super) fn is_local(directory: &Path) -> bool {
     Pipeline::exists(directory) && !is_replica(directory)
-}
-
-/// Returns the pipeline whose directory was moved aside under this name.
-pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
-    name.split_once(".aside-").map(|(pipeline, _)| pipeline)
 }
 
 /// The names and ids of all pipelines of whose deletion this server knows.

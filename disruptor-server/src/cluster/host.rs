@@ -6,9 +6,9 @@ use disruptor_cluster::replication::Host;
 use disruptor_engine::Stream;
 
 use super::describe;
-use crate::app::log;
 use crate::pipeline::Definition;
 use crate::pipelines::Pipelines;
+use crate::util::log;
 
 /// Shows a replicated stream as a pipeline, whose stages run while this server leads it.
 pub(super) struct Program {

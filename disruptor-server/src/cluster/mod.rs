@@ -2,7 +2,6 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `settings` | the table `server.cluster` |
 //! | `requests` | creating, changing and deleting pipelines |
 //! | `reconcile`, `step` | keeps the list in NATS and this server alike |
 //! | `disk` | what the server keeps of that list |
@@ -16,7 +15,6 @@ mod host;
 mod reconcile;
 mod relay;
 mod requests;
-mod settings;
 mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,14 +27,12 @@ use disruptor_cluster::Error;
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
-use crate::app::{lock, log};
 use crate::pipeline::{Definition, Problem};
-use crate::pipelines::{Pipelines, Refusal};
+use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from};
+use crate::settings::{ClusterOptions, ClusterSettings};
+use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
 use disk::{Record, Tombstones};
-pub(crate) use disk::{is_replica, moved_aside_from};
-pub(crate) use settings::ClusterTable;
-pub use settings::{ClusterOptions, ClusterSettings};
 
 /// How often the other servers learn what this one does, and the list is compared with this server.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -128,7 +124,7 @@ impl Cluster {
             tombstones: Mutex::new(tombstones),
             state: Mutex::default(),
         });
-        cluster.pipelines.join(Arc::downgrade(&cluster));
+        cluster.pipelines.join(Arc::<Self>::downgrade(&cluster));
         relay::start(&cluster).map_err(|error| crate::Error::Cluster(error.to_string()))?;
         for name in cluster.pipelines.failures().into_keys() {
             if is_replica(&cluster.pipelines.directory().join(&name)) {
@@ -352,6 +348,24 @@ impl Cluster {
         let busy = ending.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect();
         self.membership.leave();
         busy
+    }
+}
+
+impl Replicated for Cluster {
+    fn has(&self, name: &str) -> bool {
+        self.has(name)
+    }
+
+    fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
+        self.create(definition)
+    }
+
+    fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
+        self.change(definition, limit)
+    }
+
+    fn delete(&self, name: &str) -> Result<bool, Refusal> {
+        self.delete(name)
     }
 }
 

@@ -13,9 +13,9 @@ use super::disk::{Record, is_local};
 use super::host::Program;
 use super::step::{Facts, Step};
 use super::{Cluster, POLL, Replica, describe};
-use crate::app::{lock, log};
 use crate::pipeline::{Consistency, Definition, Problem};
 use crate::pipelines::Refusal;
+use crate::util::{lock, log};
 
 /// The time in which a pipeline hands over when its definition changes, and in which its thread ends.
 const HANDOVER: Duration = Duration::from_secs(5);

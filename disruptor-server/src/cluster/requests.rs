@@ -10,9 +10,9 @@ use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::disk::{Record, unmark};
 use super::{Cluster, POLL, describe};
-use crate::app::lock;
 use crate::pipeline::{Definition, Pipeline, Problem};
 use crate::pipelines::{Created, Hosted, Refusal};
+use crate::util::lock;
 
 /// The time in which a new pipeline has a leader.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,71 +1,17 @@
 //! The agents of the program that the server belongs to.
 
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_engine::{AgentState, AgentStatus, Control, ControlError, Engine, MessageType};
+use disruptor_engine::{AgentState, AgentStatus, ControlError};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared};
-
-/// An engine, whatever the type of its messages is.
-trait Agents: Send + Sync {
-    fn list(&self) -> Vec<AgentStatus>;
-    fn restart(&self, agent: &str) -> Result<(), ControlError>;
-}
-
-impl<M: MessageType> Agents for Engine<M> {
-    fn list(&self) -> Vec<AgentStatus> {
-        self.agents()
-    }
-
-    fn restart(&self, agent: &str) -> Result<(), ControlError> {
-        self.control(agent, Control::Reload).map(drop)
-    }
-}
-
-/// The engines whose agents the server shows.
-#[derive(Clone, Default)]
-pub(crate) struct Engines(Vec<Arc<dyn Agents>>);
-
-impl Engines {
-    pub(crate) fn add<M: MessageType>(&mut self, engine: Arc<Engine<M>>) {
-        self.0.push(engine);
-    }
-
-    /// Restarts an agent of the first engine that has it.
-    fn restart(&self, agent: &str) -> Result<(), Failure> {
-        let mut agents = Vec::new();
-        for engine in &self.0 {
-            match engine.restart(agent) {
-                Ok(()) => return Ok(()),
-                Err(ControlError::Unknown { known, .. }) => agents.extend(known),
-                Err(ControlError::Publish(error)) => return Err(error.into()),
-                Err(error) => return Err(Failure::new(StatusCode::CONFLICT, error.to_string())),
-            }
-        }
-        let help = if agents.is_empty() {
-            "a program shows its agents with `Server::builder().agents(engine)`".to_owned()
-        } else {
-            format!("choose from `{}`", agents.join("`, `"))
-        };
-        let detail = format!("there is no agent `{}`", agent.escape_debug());
-        Err(Failure::new(StatusCode::NOT_FOUND, detail).help(help))
-    }
-}
-
-impl fmt::Debug for Engines {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engines").field("count", &self.0.len()).finish()
-    }
-}
 
 /// Whether an agent takes messages.
 #[derive(Debug, Serialize, ToSchema)]
@@ -146,7 +92,7 @@ impl From<AgentStatus> for ShownAgent {
     ),
 )]
 pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
-    let agents = app.engines.0.iter().flat_map(|engine| engine.list());
+    let agents = app.observer.engines.agents().into_iter();
     json(StatusCode::OK, &agents.map(ShownAgent::from).collect::<Vec<_>>())
 }
 
@@ -167,5 +113,18 @@ pub(super) async fn restart_agent(
     State(app): State<Shared>,
     Path(agent): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    blocking(move || app.engines.restart(&agent)).await?.map(|()| StatusCode::ACCEPTED)
+    match blocking(move || app.observer.engines.restart(&agent)).await? {
+        Ok(()) => Ok(StatusCode::ACCEPTED),
+        Err(ControlError::Unknown { agent, known }) => {
+            let help = if known.is_empty() {
+                "a program shows its agents with `Server::builder().agents(engine)`".to_owned()
+            } else {
+                format!("choose from `{}`", known.join("`, `"))
+            };
+            let detail = format!("there is no agent `{}`", agent.escape_debug());
+            Err(Failure::new(StatusCode::NOT_FOUND, detail).help(help))
+        }
+        Err(ControlError::Publish(error)) => Err(error.into()),
+        Err(error) => Err(Failure::new(StatusCode::CONFLICT, error.to_string())),
+    }
 }

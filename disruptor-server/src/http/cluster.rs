@@ -193,7 +193,7 @@ impl MemberDetails {
 }
 
 fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
-    app.pipelines.cluster().ok_or_else(|| {
+    app.cluster.clone().ok_or_else(|| {
         Failure::new(StatusCode::NOT_FOUND, "this server belongs to no cluster")
             .help("start it with `disruptor serve --cluster`")
     })

@@ -3,8 +3,7 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -16,16 +15,10 @@ use axum::response::{IntoResponse, Response};
 use disruptor_cluster::replication::{Role, Status};
 use futures_util::StreamExt;
 use http_body_util::BodyExt;
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use super::Shared;
 use super::problem::Failure;
-use crate::app::{App, lock};
+use crate::app::App;
 use crate::cluster::Cluster;
 
 /// Marks a forwarded request, and has the address of its client.
@@ -45,12 +38,6 @@ const REQUEST_HEADERS: [HeaderName; 7] = [
 /// The headers that the client gets. The others are about the connection to the leader.
 const RESPONSE_HEADERS: [HeaderName; 4] = [ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
 
-/// A leader that takes longer to accept a connection is about to be replaced.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// Far below the default of `limits.pause`, so that the leader doesn't close a connection as it is reused.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How often a request that waits looks whether its server still leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -63,53 +50,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often it looks meanwhile.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The connections to other servers.
-#[derive(Default)]
-pub(crate) struct Connections(Mutex<Option<Pool>>);
-
-type Pool = Client<HttpsConnector<HttpConnector>, Body>;
-
-impl Connections {
-    /// Makes the next request read the certificates again.
-    pub(crate) fn reset(&self) {
-        *lock(&self.0) = None;
-    }
-
-    fn pool(&self, cluster: &Cluster) -> Result<Pool, Failure> {
-        let mut pool = lock(&self.0);
-        if let Some(pool) = &*pool {
-            return Ok(pool.clone());
-        }
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = HttpsConnector::from((tcp, tls(cluster.ca_file())?));
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
-        Ok(pool.insert(builder.build(connector)).clone())
-    }
-}
-
-/// Trusts Mozilla's authorities and those in `ca_file`.
-fn tls(ca_file: Option<&Path>) -> Result<rustls::ClientConfig, Failure> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().cloned());
-    if let Some(path) = ca_file {
-        let failed = |error: &dyn Error| {
-            Failure::later(format!("cannot use the certificates in {}: {error}", path.display()))
-                .help("let `server.cluster.ca_file` name a file in PEM format")
-        };
-        for certificate in CertificateDer::pem_file_iter(path).map_err(|error| failed(&error))? {
-            roots.add(certificate.map_err(|error| failed(&error))?).map_err(|error| failed(&error))?;
-        }
-    }
-    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    Ok(builder.expect("ring has them").with_root_certificates(roots).with_no_client_auth())
-}
 
 /// The address of the client that has sent a request.
 #[derive(Clone, Copy, Debug)]
@@ -179,7 +119,7 @@ impl Leader {
         pipeline: &str,
         headers: &HeaderMap,
     ) -> Result<Option<Self>, Failure> {
-        let Some(cluster) = app.pipelines.cluster() else { return Ok(None) };
+        let Some(cluster) = app.cluster.clone() else { return Ok(None) };
         let Some(status) =
             wait_for_status(app, &cluster, pipeline).await.filter(|status| status.role != Role::Leader)
         else {
@@ -239,7 +179,10 @@ impl Leader {
         (*request.uri_mut(), *request.headers_mut()) = (address, headers);
         *request.version_mut() = axum::http::Version::HTTP_11;
 
-        let sent = app.connections.pool(&self.cluster)?.request(request);
+        let pool = app.connections.pool(self.cluster.ca_file()).map_err(|detail| {
+            Failure::later(detail).help("let `server.cluster.ca_file` name a file in PEM format")
+        })?;
+        let sent = pool.request(request);
         let mut abandoned = Box::pin(self.abandoned(Arc::clone(app)));
         let response = tokio::select! {
             biased;

@@ -7,8 +7,9 @@ use axum::http::{HeaderMap, Method, Request, StatusCode};
 
 use super::page;
 use super::problem::Failure;
-use crate::app::{App, Client};
+use crate::app::App;
 use crate::auth::{Role, digest};
+use crate::clients::Client;
 use crate::settings::Settings;
 
 /// Checks who sends a request, from where, and how often. Returns the name of the token's holder. Without a

@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared, find, is_replicated};
 use crate::app::App;
-use crate::outages::CLUSTER;
+use crate::observe::CLUSTER;
 use crate::pipeline::{PipelineState, PipelineStatus};
 
 /// Whether the server works.
@@ -233,7 +233,7 @@ fn put_pipelines(text: &mut String, app: &App, is_wanted: impl Fn(&str) -> bool)
     );
     let busy = stages(|it| it.busy_for.unwrap_or_default());
     put(text, "disruptor_stage_busy_seconds", "gauge", "Time since the stage began its present event", busy);
-    if let Some(cluster) = app.pipelines.cluster() {
+    if let Some(cluster) = &app.cluster {
         let statuses = cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name));
         let replicas = statuses.filter_map(|(name, status)| Some((cluster.details(&name)?, status, name)));
         put_replicas(text, &replicas.collect::<Vec<_>>());

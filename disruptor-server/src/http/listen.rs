@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::io::{self, Cursor};
+use std::io::Cursor;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,26 +25,20 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tracing::Instrument;
 
 use super::forward::{self, Caller, Detour};
 use super::{Shared, cors, guard, quick};
-use crate::app::Client;
+use crate::clients::Client;
+use crate::tls::Acceptor;
 use crate::traces;
+use crate::util::log;
 
 /// The longest time for the handshake of TLS.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// The time that a reader has for its last events when the server stops.
 const LAST_READ: Duration = Duration::from_secs(2);
-
-/// How clients connect.
-#[derive(Clone)]
-pub(crate) enum Acceptor {
-    Plain,
-    Tls(TlsAcceptor),
-}
 
 /// Accepts connections until the server stops, and then waits until all of them have ended.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
@@ -105,7 +99,7 @@ async fn talk<S>(mut stream: S, peer: SocketAddr, app: Shared, router: Router)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let client = app.client(peer.ip());
+    let client = app.clients.get(peer.ip());
     // A stop wakes this task from now on, and `is_stopping` then tells what has happened. To ask the receiver
     // each time would take longer, since all connections share it.
     let mut stops = app.stops();
@@ -206,32 +200,7 @@ where
     if let Some(line) = line {
         let by = holder.as_deref().unwrap_or("-");
         let ms = started.elapsed().as_secs_f64() * 1e3;
-        app.log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
+        log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
     }
     response
-}
-
-/// Reads a certificate and its key.
-pub(crate) fn acceptor(tls: Option<&crate::settings::Tls>) -> Result<Acceptor, crate::Error> {
-    use tokio_rustls::rustls::pki_types::pem::PemObject;
-    use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    use tokio_rustls::rustls::{ServerConfig, crypto};
-
-    let Some(tls) = tls else { return Ok(Acceptor::Plain) };
-    let failed = |path: &std::path::Path, error: &dyn std::fmt::Display| crate::Error::Tls {
-        path: path.to_owned(),
-        error: io::Error::other(error.to_string()),
-    };
-    let certificates: Vec<_> = CertificateDer::pem_file_iter(&tls.certificate)
-        .and_then(Iterator::collect)
-        .map_err(|error| failed(&tls.certificate, &error))?;
-    let key = PrivateKeyDer::from_pem_file(&tls.key).map_err(|error| failed(&tls.key, &error))?;
-    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
-    let provider = crypto::ring::default_provider();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key))
-        .map_err(|error| failed(&tls.certificate, &error))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Acceptor::Tls(TlsAcceptor::from(Arc::new(config))))
 }

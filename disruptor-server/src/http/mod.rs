@@ -36,9 +36,7 @@ use utoipa_axum::{PathItemExt, routes};
 
 use crate::app::App;
 use crate::pipelines::Hosted;
-pub(crate) use agents::Engines;
-pub(crate) use forward::Connections;
-pub(crate) use listen::{Acceptor, acceptor, serve};
+pub(crate) use listen::serve;
 use problem::Failure;
 
 type Shared = Arc<App>;
@@ -190,14 +188,14 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
 /// changed, or if the address spells the name with escapes.
 fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     let hosted = find(app, name)?;
-    match app.pipelines.cluster().and_then(|cluster| cluster.status(name)) {
+    match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
         Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
         _ => Ok(hosted),
     }
 }
 
 fn is_replicated(app: &App, name: &str) -> bool {
-    app.pipelines.cluster().is_some_and(|cluster| cluster.status(name).is_some())
+    app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
 }
 
 /// Waits until the next leader would have the notes that a request has saved.

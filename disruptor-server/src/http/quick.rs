@@ -20,7 +20,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::Shared;
 use super::listen::answer;
 use super::publish::{self, PublishQuery};
-use crate::app::{App, Client};
+use crate::app::App;
+use crate::clients::Client;
 
 /// The most bytes of a request that is served here.
 const LONGEST: usize = 32 << 10;

@@ -9,9 +9,9 @@ use utoipa::IntoParams;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Count, Path, Query, Shared, find};
-use crate::alerts::Alert;
-use crate::app::lock;
-use crate::history::{PipelineHistory, ServerHistory, Span};
+use crate::observe::alerts::Alert;
+use crate::observe::history::{PipelineHistory, ServerHistory, Span};
+use crate::util::lock;
 
 /// List what is wrong
 ///
@@ -26,7 +26,7 @@ use crate::history::{PipelineHistory, ServerHistory, Span};
     ),
 )]
 pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failure> {
-    let alerts = blocking(move || app.past.alerts(&app)).await?;
+    let alerts = blocking(move || app.observer.alerts()).await?;
     Ok(json(StatusCode::OK, &alerts))
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn history(
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, Failure> {
     let points = query.points()?;
-    let history = lock(&app.past.history).all(query.span.unwrap_or_default(), points);
+    let history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
     Ok(json(StatusCode::OK, &history))
 }
 
@@ -93,6 +93,6 @@ pub(super) async fn pipeline_history(
 ) -> Result<Response, Failure> {
     find(&app, &pipeline)?;
     let (span, points) = (query.span.unwrap_or_default(), query.points()?);
-    let history = lock(&app.past.history).pipeline(&pipeline, span, points);
+    let history = lock(&app.observer.history).pipeline(&pipeline, span, points);
     Ok(json(StatusCode::OK, &history))
 }

@@ -68,11 +68,11 @@ pub use view::Reader;
 use view::{Passage, PureStage, View};
 pub(crate) use worker::Latency;
 
-use crate::app::lock;
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
 use crate::input::Inputs;
 pub use crate::input::{FileInput, Form, InputDefinition, InputState, InputStatus, StdinInput, TcpInput};
+use crate::util::lock;
 
 /// The file in a pipeline's directory that has its definition.
 const DEFINITION: &str = "pipeline.json";

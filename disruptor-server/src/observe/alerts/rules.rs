@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use super::{AlertKind, AlertLevel, OpenLetters, Space};
-use crate::history::Trend;
 use crate::input::{InputState, InputStatus};
-use crate::outages::{Cause, Outage};
+use crate::observe::history::Trend;
+use crate::observe::outages::{Cause, Outage};
 use crate::pipeline::StageStatus;
 
 /// A stage that handles one event for this long is reported.

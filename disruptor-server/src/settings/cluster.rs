@@ -133,7 +133,7 @@ impl fmt::Debug for ClusterSettings {
 }
 
 impl ClusterOptions {
-    pub(super) fn access(&self) -> Access {
+    pub(crate) fn access(&self) -> Access {
         let mut access = Access::default();
         access.token_file.clone_from(&self.nats_token_file);
         access.credentials_file.clone_from(&self.nats_credentials_file);
@@ -175,7 +175,7 @@ impl ClusterSettings {
     }
 
     /// Returns the settings for gossip, for a server that clients reach at `url`.
-    pub(super) fn for_gossip(&self, url: &str) -> Result<membership::Settings, membership::Error> {
+    pub(crate) fn for_gossip(&self, url: &str) -> Result<membership::Settings, membership::Error> {
         let bind = self.bind.unwrap_or_else(|| ([127, 0, 0, 1], 7946).into());
         let mut gossip =
             membership::Settings::new(self.node(), bind).http(url).version(env!("CARGO_PKG_VERSION"));
@@ -201,7 +201,7 @@ impl ClusterSettings {
     }
 
     /// Returns the settings for replication, for a server that clients reach at `url`.
-    pub(super) fn for_replication(&self, url: &str) -> disruptor_cluster::Settings {
+    pub(crate) fn for_replication(&self, url: &str) -> disruptor_cluster::Settings {
         let default = disruptor_cluster::Settings::default();
         disruptor_cluster::Settings {
             cluster: self.name.clone().unwrap_or(default.cluster),

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::app::lock;
+use crate::cluster::Cluster;
 use crate::pipeline::{PipelineState, PipelineStatus};
 use crate::pipelines::Pipelines;
+use crate::util::lock;
 
 /// A replicated pipeline may be without a leader for this long: twice the default lease. A load balancer
 /// would otherwise drop all servers at once in every handover.
@@ -52,9 +53,9 @@ pub(crate) struct Detector {
 impl Detector {
     /// Returns the present outages. The grace counts from the first call that sees a problem, so a server of
     /// a cluster calls this often.
-    pub(crate) fn look(&self, pipelines: &Pipelines) -> Outages {
+    pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let mut replicated = BTreeMap::new();
-        if let Some(cluster) = pipelines.cluster() {
+        if let Some(cluster) = cluster {
             for (name, status) in cluster.statuses() {
                 let is_available = cluster.details(&name).is_some_and(|details| details.is_available);
                 let reason = match status.leader {

@@ -10,10 +10,11 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::app::lock;
-use crate::history::Trend;
-use crate::outages::{CLUSTER, Outages};
+use crate::letters::OpenLetters;
+use crate::observe::history::Trend;
+use crate::observe::outages::{CLUSTER, Outages};
 use crate::pipeline::{PipelineState, PipelineStatus};
+use crate::util::lock;
 use rules::{Finding, Situation};
 
 /// Something that is wrong.
@@ -84,16 +85,6 @@ pub enum AlertKind {
     Cluster,
     /// A stage has given up on events, and nobody has dealt with them.
     DeadLetters,
-}
-
-/// The dead letters of a pipeline that nobody has dealt with.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OpenLetters {
-    pub(crate) count: u64,
-    /// When a stage gave up on the oldest one.
-    pub(crate) since: SystemTime,
-    /// The stage and the reason of the newest one.
-    pub(crate) last: (String, String),
 }
 
 /// The room on a disk, in bytes.
@@ -225,7 +216,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::outages::{Cause, Outage};
+    use crate::observe::outages::{Cause, Outage};
     use crate::pipeline::StageStatus;
 
     fn stage(position: u64, waiting: u64) -> StageStatus {

@@ -10,12 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 
-use crate::alerts::{Alert, Alerts, Observed, Space};
-use crate::app::{App, lock};
+use super::Engines;
+use super::outages::{Detector, Outages};
 use crate::cluster::Cluster;
-use crate::history::History;
+use crate::observe::alerts::{Alert, Alerts, Observed, Space};
+use crate::observe::history::History;
 use crate::pipeline::StageDefinition;
 use crate::pipelines::Pipelines;
+use crate::util::{lock, log};
 
 /// The file with the history, in the directory of the server's data. No pipeline can have this name.
 const FILE: &str = "history.json";
@@ -26,29 +28,45 @@ const SAVE: u32 = 30;
 /// How often a server of a cluster looks for outages, so that it knows when each began.
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the server knows about the past.
-#[derive(Debug)]
-pub(crate) struct Past {
+/// Knows how the server's pipelines are doing, and how they did.
+pub(crate) struct Observer {
+    pipelines: Arc<Pipelines>,
+    cluster: Option<Arc<Cluster>>,
+    pub(crate) engines: Engines,
+    detector: Detector,
     path: PathBuf,
     pub(crate) history: Mutex<History>,
     alerts: Alerts,
 }
 
-impl Past {
+impl Observer {
     /// Reads what an earlier run has saved.
-    pub(crate) fn open(data: &std::path::Path) -> Self {
-        let path = data.join(FILE);
+    pub(crate) fn open(pipelines: Arc<Pipelines>, cluster: Option<Arc<Cluster>>, engines: Engines) -> Self {
+        let path = pipelines.directory().join(FILE);
         // Without its history, the server works as well.
         let history = History::open(&path).unwrap_or_default();
-        Self { path, history: Mutex::new(history), alerts: Alerts::default() }
+        Self {
+            pipelines,
+            cluster,
+            engines,
+            detector: Detector::default(),
+            path,
+            history: Mutex::new(history),
+            alerts: Alerts::default(),
+        }
+    }
+
+    /// Returns the pipelines that take no events.
+    pub(crate) fn outages(&self) -> Outages {
+        self.detector.look(&self.pipelines, self.cluster.as_deref())
     }
 
     /// Adds a point for each pipeline.
-    fn look(&self, pipelines: &Pipelines, since: Instant) {
-        let list = pipelines.list();
+    fn look(&self, since: Instant) {
+        let list = self.pipelines.list();
         let statuses: Vec<_> =
             list.iter().map(|hosted| (hosted.pipeline.status(), hosted.pipeline.take_latencies())).collect();
-        let failures = pipelines.failures();
+        let failures = self.pipelines.failures();
         let mut history = lock(&self.history);
         history.look(SystemTime::now(), since.elapsed(), &statuses);
         let is_open = |name: &str| statuses.iter().any(|(status, _)| status.name == name);
@@ -56,10 +74,10 @@ impl Past {
     }
 
     /// Returns what is wrong, the worst first. This reads from the disk.
-    pub(crate) fn alerts(&self, app: &App) -> Vec<Alert> {
-        let mut observed = Observed { outages: app.outages(), ..Observed::default() };
-        let standbys = app.pipelines.cluster().map(|cluster| look_at_cluster(&cluster, &mut observed));
-        for hosted in app.pipelines.list() {
+    pub(crate) fn alerts(&self) -> Vec<Alert> {
+        let mut observed = Observed { outages: self.outages(), ..Observed::default() };
+        let standbys = self.cluster.as_ref().map(|cluster| look_at_cluster(cluster, &mut observed));
+        for hosted in self.pipelines.list() {
             let mut status = hosted.pipeline.status();
             if let Some(letters) = hosted.settled.open_letters() {
                 observed.letters.insert(status.name.clone(), letters);
@@ -99,9 +117,9 @@ impl Past {
     }
 
     /// Saves the history, so that a restart doesn't lose it.
-    pub(crate) fn save(&self, app: &App) {
+    pub(crate) fn save(&self) {
         if let Err(error) = lock(&self.history).save(&self.path) {
-            app.log(format_args!("can't save the history in {}: {error}", self.path.display()));
+            log(format_args!("can't save the history in {}: {error}", self.path.display()));
         }
     }
 }
@@ -127,8 +145,8 @@ fn look_at_cluster(cluster: &Cluster, observed: &mut Observed) -> BTreeSet<Strin
 }
 
 /// Lets the standbys know which dead letters an earlier version has settled here.
-fn share_settled(pipelines: &Pipelines) {
-    let Some(cluster) = pipelines.cluster() else { return };
+fn share_settled(Observer { pipelines, cluster, .. }: &Observer) {
+    let Some(cluster) = cluster else { return };
     let led = cluster.statuses().into_iter().filter(|(_, status)| status.role == Role::Leader);
     for hosted in led.filter_map(|(name, _)| pipelines.get(&name)) {
         // The file stays, and the next look tries again.
@@ -144,28 +162,27 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn start(app: Arc<App>) -> std::io::Result<Self> {
+    pub(crate) fn start(observer: Arc<Observer>) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel::<()>();
         let run = move || {
             let (mut looks, mut last) = (0, Instant::now());
             loop {
-                app.past.look(&app.pipelines, last);
+                observer.look(last);
                 last = Instant::now();
                 // This notices when a stage stops getting on, although nobody asks.
-                app.past.alerts(&app);
-                share_settled(&app.pipelines);
+                observer.alerts();
+                share_settled(&observer);
                 let next = Instant::now() + History::pause(SystemTime::now());
                 while let Some(left) = next.checked_duration_since(Instant::now()) {
-                    let pause =
-                        if app.pipelines.cluster().is_some() { left.min(OUTAGE_INTERVAL) } else { left };
+                    let pause = if observer.cluster.is_some() { left.min(OUTAGE_INTERVAL) } else { left };
                     if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
                         return;
                     }
-                    app.outages();
+                    observer.outages();
                 }
                 looks += 1;
                 if looks % SAVE == 0 {
-                    app.past.save(&app);
+                    observer.save();
                 }
             }
         };
