@@ -53,7 +53,7 @@ impl Local {
         while !definitions.is_empty() {
             // Pipelines to which others publish come before those. They form no circle, which was checked.
             let is_ready = |definition: &Definition| {
-                let targets = definition.targets();
+                let targets = crate::stages::targets(definition);
                 !definitions.iter().any(|other| targets.contains_key(&other.name))
             };
             let next = definitions.iter().position(is_ready).unwrap_or(0);

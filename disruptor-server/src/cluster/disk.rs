@@ -62,7 +62,7 @@ impl Record {
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
         match definition.zip(copy_id(&directory.join(STREAM))) {
             Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
-                let mut listing = Listing::of_replica(id, &definition.to_stored().ok()?);
+                let mut listing = Listing::of_replica(id, &crate::stages::to_stored(&definition).ok()?);
                 listing.has_events = !was_never_led(directory);
                 Some(Self::new(listing))
             }

@@ -207,7 +207,7 @@ impl Cluster {
 }
 
 fn stored(definition: &Definition) -> Result<String, Refusal> {
-    definition.to_stored().map_err(|error| vec![Problem::new(error.to_string())].into())
+    crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }
 
 fn failed(directory: &std::path::Path, error: &std::io::Error) -> Refusal {

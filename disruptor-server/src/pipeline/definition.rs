@@ -10,7 +10,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::Problem;
-use super::stage::{HIDDEN, Secret, StageDefinition};
+use super::stage::StageDefinition;
 use crate::input::InputDefinition;
 
 /// The default number of slots in the ring.
@@ -150,35 +150,6 @@ impl Definition {
         self.consistency.unwrap_or_default() != Consistency::Local
     }
 
-    /// Returns the secrets of all stages, with their places as JSON pointers.
-    fn secrets(&self) -> Vec<(String, &Secret)> {
-        let secrets = |(name, stage)| {
-            let (name, stage): (&String, &StageDefinition) = (name, stage);
-            stage.secrets().into_iter().map(move |(place, secret)| (format!("/stages/{name}{place}"), secret))
-        };
-        self.stages.iter().flat_map(secrets).collect()
-    }
-
-    /// Returns the pipelines to which the stages publish, with their places as JSON pointers.
-    pub(crate) fn targets(&self) -> BTreeMap<String, String> {
-        let targets = |(name, stage)| {
-            let (name, stage): (&String, &StageDefinition) = (name, stage);
-            stage.targets().into_iter().map(move |(to, place)| (to.clone(), format!("/stages/{name}{place}")))
-        };
-        self.stages.iter().flat_map(targets).collect()
-    }
-
-    /// Returns the definition as JSON, with its secrets.
-    pub(crate) fn to_stored(&self) -> serde_json::Result<String> {
-        let mut stored = serde_json::to_value(self)?;
-        for (place, secret) in self.secrets() {
-            if let Some(hidden) = stored.pointer_mut(&place) {
-                *hidden = secret.reveal().into();
-            }
-        }
-        serde_json::to_string_pretty(&stored)
-    }
-
     /// Returns the mistakes that concern the pipeline itself, not its stages.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
@@ -200,10 +171,6 @@ impl Definition {
         {
             let text = format!("the largest event can't have {}", ByteSize(size));
             problems.push(Problem::new(text).at("/max_event").help("choose a size from 1 KiB to 128 MiB"));
-        }
-        for (place, _) in self.secrets().into_iter().filter(|(_, secret)| secret.reveal() == HIDDEN) {
-            let help = "write it out: servers show `***` in its place";
-            problems.push(Problem::new("this secret is missing").at(place).help(help));
         }
         problems
     }

@@ -1,13 +1,16 @@
 //! The order of the stages: read from the flow, and checked as `disruptor!` checks it.
 
+use std::collections::BTreeMap;
+
 use disruptor_engine::config::closest;
 use disruptor_topology::{
     Access, Code, Concern, Finding, Graph, Plan, StageId, Target, check, parse, parse_chains,
 };
 
+use super::Problem;
 use super::definition::Definition;
-use super::stage::StageDefinition;
-use super::{Problem, StageKinds};
+use crate::stages::Registry;
+use crate::stages::view::PureStage;
 
 /// The stage that every pipeline has.
 pub(super) const JOURNAL: &str = "journal";
@@ -24,7 +27,11 @@ pub(super) struct Flow {
 
 impl Flow {
     /// Reads the order of a definition's stages.
-    pub(super) fn read(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
+    pub(super) fn read(
+        definition: &Definition,
+        custom: &Registry,
+        pure: &BTreeMap<String, PureStage>,
+    ) -> Result<Self, Vec<Problem>> {
         let text = match (&definition.flow, definition.stages.len()) {
             (Some(flow), _) => flow.clone(),
             (None, 0) => format!("< {JOURNAL} >"),
@@ -42,7 +49,7 @@ impl Flow {
         let graph = parse(&text).map_err(|findings| {
             findings.iter().map(|finding| from_finding(finding, &Graph::new(), &text)).collect::<Vec<_>>()
         })?;
-        let mut problems = name_problems(&graph, &text, definition, kinds);
+        let mut problems = name_problems(&graph, &text, definition, custom);
         let mut graph = with_journal(graph, &text, &mut problems);
         if definition.is_replicated() && graph.stage_named(REPLICATE).is_none() {
             let replicate = graph.add_stage(REPLICATE);
@@ -50,7 +57,7 @@ impl Flow {
             graph.add_edge(journal, replicate);
         }
         for stage in graph.stages() {
-            if let Some(StageDefinition::Map(_)) = definition.stages.get(graph.name(stage)) {
+            if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
                 graph.add_access(stage, Access::write(Target::Event));
             }
         }
@@ -107,7 +114,7 @@ fn place_of(text: &str, name: &str) -> usize {
 }
 
 /// Finds names in the flow without a stage, and stages that aren't in the flow.
-fn name_problems(graph: &Graph, text: &str, definition: &Definition, kinds: &StageKinds) -> Vec<Problem> {
+fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let (mut problems, mut meant) = (Vec::new(), Vec::new());
     let in_flow = |name, message| Problem::new(message).at("/flow").offset(place_of(text, name));
     for stage in graph.stages() {
@@ -123,10 +130,9 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, kinds: &Sta
             problems.push(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
         } else if ![JOURNAL, REPLICATE].contains(&name)
             && !definition.stages.contains_key(name)
-            && !kinds.has_own(name)
+            && !custom.has(name)
         {
-            let known =
-                definition.stages.keys().map(String::as_str).chain(kinds.own_names()).chain([JOURNAL]);
+            let known = definition.stages.keys().map(String::as_str).chain(custom.names()).chain([JOURNAL]);
             let help = match closest(name, known) {
                 Some(closest) => {
                     meant.push(closest);

@@ -62,7 +62,7 @@ thread_local! {
 }
 
 /// A compiled jq filter.
-pub(super) struct Program {
+pub(crate) struct Program {
     filter: jaq_core::Filter<Data>,
     /// Whether it asks for more than the event's data.
     has_variables: bool,
@@ -80,7 +80,7 @@ const LARGE_STACK: usize = 512 << 20;
 const FEW_LEVELS: usize = 40;
 
 /// Calls a function on a stack that no filter overflows.
-pub(super) fn with_room<T>(run: impl FnOnce() -> T) -> T {
+pub(crate) fn with_room<T>(run: impl FnOnce() -> T) -> T {
     stacker::grow(LARGE_STACK, run)
 }
 
@@ -126,7 +126,7 @@ fn definitions() -> impl Iterator<Item = Def<&'static str>> {
 
 impl Program {
     /// Compiles a filter, or returns its mistakes with their places in the text.
-    pub(super) fn compile(text: &str) -> Result<Self, Vec<Problem>> {
+    pub(crate) fn compile(text: &str) -> Result<Self, Vec<Problem>> {
         if text.len() > LONGEST {
             let message = format!("the filter has more than {} KiB", LONGEST >> 10);
             return Err(vec![Problem::new(message).help("divide it among several stages")]);
@@ -176,12 +176,12 @@ impl Program {
     }
 
     /// Whether it must run [with room](with_room).
-    pub(super) fn is_deep(&self) -> bool {
+    pub(crate) fn is_deep(&self) -> bool {
         self.is_deep
     }
 
     /// Returns all results for an event, whose data is `input`.
-    pub(super) fn run<'a>(
+    pub(crate) fn run<'a>(
         &'a self,
         event: &Event<'_>,
         input: Val,
@@ -190,7 +190,7 @@ impl Program {
     }
 
     /// Does the same with values for [`VARIABLES`], if the filter has any.
-    pub(super) fn run_with(
+    pub(crate) fn run_with(
         &self,
         variables: Option<[Val; VARIABLES.len()]>,
         input: Val,
@@ -220,7 +220,7 @@ fn variables(event: &Event<'_>) -> [Val; VARIABLES.len()] {
 }
 
 /// Parses the data of an event.
-pub(super) fn parse(data: &[u8]) -> Result<Val, String> {
+pub(crate) fn parse(data: &[u8]) -> Result<Val, String> {
     // Each level has at least one byte.
     if data.len() > DEEPEST && depth(data) > DEEPEST {
         return Err(format!("the JSON is nested more than {DEEPEST} levels deep"));
@@ -229,14 +229,14 @@ pub(super) fn parse(data: &[u8]) -> Result<Val, String> {
 }
 
 /// Writes a value as JSON on one line.
-pub(super) fn write(value: &Val, into: &mut Vec<u8>) {
+pub(crate) fn write(value: &Val, into: &mut Vec<u8>) {
     into.clear();
     write::write(into, &write::Pp::default(), 0, value).expect("a buffer takes everything");
 }
 
 /// Whether JSON is nested so deeply that filters must run [with room](with_room): some recur through all
 /// levels.
-pub(super) fn is_deep(data: &[u8]) -> bool {
+pub(crate) fn is_deep(data: &[u8]) -> bool {
     // Most events have few brackets, and counting them is quick.
     let brackets = data.iter().filter(|byte| matches!(byte, b'[' | b'{')).count();
     brackets > FEW_LEVELS && depth(data) > FEW_LEVELS

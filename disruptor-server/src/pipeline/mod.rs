@@ -4,39 +4,23 @@
 //! |---|---|
 //! | `definition`, `stage` | what a file or a request says about a pipeline and its stages |
 //! | `flow` | the order of the stages, read from the arrow language and checked |
-//! | `kinds`, `targets` | the user's own stages, and what the operator allows |
+//! | `kinds` | what definitions can use |
 //! | `worker` | the thread of a stage: batches, repetitions, positions |
-//! | `pure`, `file`, `webhook`, `nats`, `route`, `exec`, `own` | what the stages do with an event |
-//! | `program` | a process that answers lines |
-//! | `neighbours`, `deliveries` | what pipelines publish to each other |
 //! | `jq`, `recursion`, `simple` | jq filters: what they may do, and a quick way for common ones |
-//! | `view` | events as they are behind filters and maps |
 //! | `examples` | tries the examples of a definition |
 //! | `status`, `topology` | what others can see |
 
 mod definition;
-mod deliveries;
 mod examples;
-mod exec;
-mod file;
 mod flow;
-mod jq;
+pub(crate) mod jq;
 mod kinds;
-mod nats;
-mod neighbours;
-mod own;
-mod program;
-mod pure;
 mod recursion;
-mod route;
 mod running;
-mod simple;
+pub(crate) mod simple;
 mod stage;
 mod status;
-mod targets;
 mod topology;
-mod view;
-mod webhook;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -44,7 +28,7 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 pub use disruptor_engine::config::Problem;
@@ -52,26 +36,24 @@ pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
 pub use definition::{Consistency, Defaults, Definition, Example, Producers};
-pub(crate) use deliveries::Delivery;
 pub use examples::{Difference, ExampleResult, try_examples};
 use flow::{Flow, JOURNAL};
-pub use kinds::{Allowed, Stage, StageKinds, Verdict};
-use neighbours::Membership;
-pub(crate) use neighbours::{Relay, check_together};
-use route::Router;
+pub use kinds::StageKinds;
 use running::Stages;
-use simple::Simple;
 pub use stage::{ExecStage, FileStage, HttpStage, NatsStage, RouteStage, Secret, StageDefinition};
 pub use status::{PipelineState, PipelineStatus, StageStatus};
 pub use topology::{Topology, TopologyStage};
-pub use view::Reader;
-use view::{Passage, PureStage, View};
 pub(crate) use worker::Latency;
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
 use crate::input::Inputs;
 pub use crate::input::{FileInput, Form, InputDefinition, InputState, InputStatus, StdinInput, TcpInput};
+pub use crate::stages::view::Reader;
+use crate::stages::view::{Passage, PureStage, View};
+use crate::stages::{self, Membership};
+pub use crate::stages::{Allowed, Stage, Verdict};
+pub(crate) use crate::stages::{Delivery, Relay, check_together};
 use crate::util::lock;
 
 /// The file in a pipeline's directory that has its definition.
@@ -108,63 +90,22 @@ struct Plan {
     flow: Flow,
     /// All filters and maps.
     pure: BTreeMap<String, PureStage>,
-    /// What the `route` stages decide.
-    routers: BTreeMap<String, Router>,
 }
 
 impl Plan {
     fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         let mut problems = definition.problems();
-        let (mut pure, mut routers) = (BTreeMap::new(), BTreeMap::new());
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
             problems
                 .extend(input.check(name, &kinds.sources).into_iter().map(|problem| problem.within(&place)));
         }
-        problems.extend(kinds.neighbours.check(definition).err());
-        for (name, stage) in &definition.stages {
-            let place = format!("/stages/{name}/{}", stage.kind());
-            match stage {
-                StageDefinition::Filter(text) | StageDefinition::Map(text) => {
-                    match jq::Program::compile(text) {
-                        Ok(program) => {
-                            let is_map = matches!(stage, StageDefinition::Map(_));
-                            let simple = if is_map { None } else { Simple::read(text).map(Arc::new) };
-                            let program = Arc::new(program);
-                            let stage = PureStage { name: name.clone(), program, is_map, simple };
-                            pure.insert(name.clone(), stage);
-                        }
-                        Err(wrong) => {
-                            problems.extend(wrong.into_iter().map(|problem| problem.at(place.as_str())))
-                        }
-                    }
-                }
-                StageDefinition::File(stage) => problems.extend(file::check(stage, kinds, &place)),
-                StageDefinition::Http(stage) => problems.extend(webhook::check(stage, kinds, &place)),
-                StageDefinition::Nats(stage) => problems.extend(nats::check(stage, kinds, &place)),
-                StageDefinition::Exec(stage) => problems.extend(exec::check(stage, kinds, &place)),
-                StageDefinition::Route(stage) => match Router::new(stage, &place) {
-                    Ok(router) => drop(routers.insert(name.clone(), router)),
-                    Err(wrong) => problems.extend(wrong),
-                },
-                StageDefinition::Own(kind) if !kinds.has_own(kind) => {
-                    let known: Vec<_> = kinds.own_names().collect();
-                    let help = if known.is_empty() {
-                        "this server has no stages of its own; add them with `Server::builder().stage(…)`"
-                            .to_owned()
-                    } else {
-                        format!("choose from `{}`", known.join("`, `"))
-                    };
-                    let text = format!("this server has no kind of stage called `{kind}`");
-                    problems.push(Problem::new(text).at(place).help(help));
-                }
-                StageDefinition::Own(_) => {}
-            }
-        }
-        match Flow::read(definition, kinds) {
+        let (wrong, pure) = stages::check(definition, &kinds.stages);
+        problems.extend(wrong);
+        match Flow::read(definition, &kinds.stages.custom, &pure) {
             Ok(flow) => {
                 problems.extend(example_problems(definition, &flow));
-                if problems.is_empty() { Ok(Self { flow, pure, routers }) } else { Err(problems) }
+                if problems.is_empty() { Ok(Self { flow, pure }) } else { Err(problems) }
             }
             Err(wrong) => {
                 problems.extend(wrong);
@@ -225,9 +166,10 @@ impl Pipeline {
         };
         let begin = stream.committed();
         let inlet = Inlet::new(stream.publisher(), turns.clone());
-        let membership = kinds.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
+        let membership =
+            kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
         // Examples bring their own events.
-        let inputs = if kinds.is_trial { BTreeMap::new() } else { definition.inputs.clone() };
+        let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
         Ok(Self {
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
@@ -512,7 +454,7 @@ pub(crate) fn read_definition(directory: &Path) -> Result<Definition, Vec<Proble
 }
 
 fn write_definition(directory: &Path, definition: &Definition) -> std::io::Result<()> {
-    replace_file(&directory.join(DEFINITION), definition.to_stored()?.as_bytes())
+    replace_file(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes())
 }
 
 /// Writes a file so that a crash leaves the old or the new one. Only the owner can read its secrets.

@@ -6,28 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{BoxError, Event, Start, Stopper, Stream};
+use disruptor_engine::{Start, Stopper, Stream};
 
 use super::definition::Definition;
-use super::exec::Exec;
-use super::file::{self, Files};
 use super::flow::{JOURNAL, REPLICATE};
-use super::nats::Nats;
-use super::own::Own;
-use super::pure::Pure;
-use super::route::Route;
-use super::stage::StageDefinition;
-use super::topology::kind;
-use super::view::View;
-use super::webhook::Webhook;
-use super::worker::{Latency, Progress, Recipe, Worker};
-use super::{Plan, StageKinds, StageStatus, Verdict};
-
-/// How often an own stage can fail for an event.
-const ATTEMPTS: u32 = 5;
-
-/// The longest pause between two attempts of a stage that doesn't say otherwise.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+use super::worker::{Latency, Progress, Worker};
+use super::{Plan, StageKinds, StageStatus};
+use crate::stages::handler::Recipe;
+use crate::stages::view::View;
+use crate::stages::{self, Context};
 
 /// The time between two looks at stages that are stopping.
 const LOOK: Duration = Duration::from_millis(2);
@@ -90,9 +77,15 @@ impl Stages {
     pub(super) fn new(directory: &Path, definition: &Definition, plan: &Plan, kinds: &StageKinds) -> Self {
         let stage = |name: &str| Stage {
             name: name.to_owned(),
-            kind: kind(definition, name),
+            kind: stages::kind_name(definition, name).to_owned(),
             after: plan.flow.after(name).map(str::to_owned).collect(),
-            recipe: recipe(directory, definition, plan, kinds, name),
+            recipe: stages::build(&Context {
+                environment: &kinds.stages,
+                definition,
+                directory,
+                name,
+                pure: plan.pure.get(name),
+            }),
             view: plan.view(name, false),
             running: Mutex::new(None),
         };
@@ -174,58 +167,4 @@ impl Stages {
         let take = |stage: &Stage| stage.running().as_ref()?.progress.take_latency();
         self.stages.iter().map(take).collect()
     }
-}
-
-/// Returns how a stage is created. The definition was checked before.
-fn recipe(directory: &Path, definition: &Definition, plan: &Plan, kinds: &StageKinds, name: &str) -> Recipe {
-    let plain = |make| Recipe { make, attempts: ATTEMPTS, longest_pause: LONGEST_PAUSE };
-    let source = format!("{}/{name}", definition.name);
-    let kinds = kinds.clone();
-    match definition.stages.get(name) {
-        Some(StageDefinition::Filter(_) | StageDefinition::Map(_)) => {
-            let itself = View::new(plan.pure.get(name).cloned().into_iter().collect());
-            plain(Arc::new(move || Ok(Box::new(Pure::new(itself.clone())))))
-        }
-        Some(StageDefinition::Route(_)) if !kinds.is_trial => {
-            let router = plan.routers[name].clone();
-            plain(Arc::new(move || Ok(Box::new(Route::new(router.clone(), &kinds, source.clone())))))
-        }
-        Some(stage) if kinds.is_trial && !matches!(stage, StageDefinition::Own(_)) => {
-            plain(Arc::new(|| Ok(Box::new(Own(Box::new(pass))))))
-        }
-        Some(StageDefinition::File(stage)) => {
-            let (place, stage) = (file::place(directory, name, stage), stage.clone());
-            plain(Arc::new(move || Ok(Box::new(Files::open(place.clone(), &stage)?))))
-        }
-        Some(StageDefinition::Http(stage)) => {
-            let definition = stage.clone();
-            Recipe {
-                make: Arc::new(move || Ok(Box::new(Webhook::new(&definition, &kinds)))),
-                attempts: stage.attempts,
-                longest_pause: stage.longest_pause.0,
-            }
-        }
-        Some(StageDefinition::Nats(stage)) => {
-            let stage = stage.clone();
-            plain(Arc::new(move || Ok(Box::new(Nats::new(stage.clone(), kinds.clone(), source.clone())?))))
-        }
-        Some(StageDefinition::Exec(stage)) => {
-            let definition = stage.clone();
-            Recipe {
-                make: Arc::new(move || Ok(Box::new(Exec::new(definition.clone(), &kinds, source.clone())))),
-                attempts: stage.attempts,
-                longest_pause: LONGEST_PAUSE,
-            }
-        }
-        other => {
-            let kind = if let Some(StageDefinition::Own(kind)) = other { kind } else { name };
-            let make = Arc::clone(kinds.own(kind).expect("the definition was checked"));
-            plain(Arc::new(move || Ok(Box::new(Own(make())))))
-        }
-    }
-}
-
-/// Lets every event pass, in place of a stage that would do something with it.
-fn pass(_: &Event<'_>) -> Result<Verdict, BoxError> {
-    Ok(Verdict::Pass)
 }

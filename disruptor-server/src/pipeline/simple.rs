@@ -19,7 +19,7 @@ use super::jq::with_room;
 
 /// A filter that only compares fields with constants.
 #[derive(Clone, Debug)]
-pub(super) struct Simple {
+pub(crate) struct Simple {
     /// The fields that the filter looks at.
     keys: Vec<String>,
     condition: Condition,
@@ -81,7 +81,7 @@ fn plain<'a>(parts: &[StrPart<&'a str, Term<&'a str>>]) -> Option<&'a str> {
 
 impl Simple {
     /// Returns the quick form of a filter, if it has one.
-    pub(super) fn read(text: &str) -> Option<Self> {
+    pub(crate) fn read(text: &str) -> Option<Self> {
         with_room(|| {
             let term = jaq_core::load::parse(text, |parser| parser.term())?;
             let mut keys = Vec::new();
@@ -91,7 +91,7 @@ impl Simple {
     }
 
     /// Whether an event passes. Returns `None` if jq must decide.
-    pub(super) fn passes(&self, data: &[u8]) -> Option<bool> {
+    pub(crate) fn passes(&self, data: &[u8]) -> Option<bool> {
         let mut fields: [Option<&RawValue>; MOST_KEYS] = [None; MOST_KEYS];
         let mut json = serde_json::Deserializer::from_slice(data);
         json.deserialize_map(Fields { keys: &self.keys, found: &mut fields }).ok()?;

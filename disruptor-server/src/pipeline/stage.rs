@@ -36,53 +36,6 @@ pub enum StageDefinition {
     Own(String),
 }
 
-impl StageDefinition {
-    /// Returns the name of the kind.
-    pub(super) fn kind(&self) -> &'static str {
-        match self {
-            Self::Filter(_) => "filter",
-            Self::Map(_) => "map",
-            Self::File(_) => "file",
-            Self::Http(_) => "http",
-            Self::Nats(_) => "nats",
-            Self::Route(_) => "route",
-            Self::Exec(_) => "exec",
-            Self::Own(_) => "own",
-        }
-    }
-
-    /// Returns the secrets, each with its place below the stage as a JSON pointer.
-    pub(super) fn secrets(&self) -> Vec<(String, &Secret)> {
-        match self {
-            Self::Http(stage) => {
-                let place = |name: &String| format!("/http/headers/{}", name.replace('~', "~0"));
-                stage.headers.iter().map(|(name, value)| (place(name), value)).collect()
-            }
-            Self::Nats(stage) => {
-                let secrets = [("/nats/token", &stage.token), ("/nats/password", &stage.password)];
-                secrets.into_iter().filter_map(|(place, it)| Some((place.to_owned(), it.as_ref()?))).collect()
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// Returns the pipelines to which the stage publishes, each with its place below the stage.
-    pub(super) fn targets(&self) -> Vec<(&String, String)> {
-        match self {
-            Self::Route(stage) => {
-                let case = |(value, to)| {
-                    let value: &String = value;
-                    (to, format!("/route/cases/{}", value.replace('~', "~0").replace('/', "~1")))
-                };
-                let to = stage.to.iter().map(|to| (to, "/route/to".to_owned()));
-                to.chain(stage.cases.iter().map(case)).collect()
-            }
-            Self::Exec(stage) => stage.to.iter().map(|to| (to, "/exec/to".to_owned())).collect(),
-            _ => Vec::new(),
-        }
-    }
-}
-
 /// Writes events to files, a line of JSON for each.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
 #[serde(deny_unknown_fields, default)]

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use super::definition::{Definition, Producers, SIZE};
 use super::flow::{Flow, JOURNAL};
-use super::stage::StageDefinition;
+use crate::stages::kind_name;
 
 /// The stages of a pipeline and their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -39,16 +39,6 @@ pub struct TopologyStage {
     pub after: Vec<String>,
 }
 
-/// Returns the kind of a stage.
-pub(super) fn kind(definition: &Definition, name: &str) -> String {
-    match definition.stages.get(name) {
-        Some(stage) => stage.kind(),
-        None if name == JOURNAL => JOURNAL,
-        None => StageDefinition::Own(String::new()).kind(),
-    }
-    .to_owned()
-}
-
 impl Topology {
     pub(super) fn new(definition: &Definition, flow: &Flow) -> Self {
         let producers = match definition.producers.unwrap_or_default() {
@@ -62,9 +52,10 @@ impl Topology {
             producers,
         );
         let name = |stage: &disruptor_topology::StageId| flow.graph.name(*stage).to_owned();
+        let kind = |name: &str| if name == JOURNAL { JOURNAL } else { kind_name(definition, name) };
         let stage = |stage| TopologyStage {
             name: name(stage),
-            kind: kind(definition, &name(stage)),
+            kind: kind(&name(stage)).to_owned(),
             after: flow.plan.upstreams(*stage).iter().map(name).collect(),
         };
         Self {

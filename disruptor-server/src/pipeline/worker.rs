@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{ConsumeError, Consumer, Event, Outcome, Sequence, Start, Stopper};
+use disruptor_engine::{ConsumeError, Consumer, Outcome, Sequence, Start, Stopper};
 use hdrhistogram::Histogram;
 
-use super::view::{Passage, View};
+use crate::stages::handler::{Failure, Handler, Recipe, Taken};
+use crate::stages::view::{Passage, View};
 
 /// How often a position is stored, and what the stage has written is synced.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -21,80 +22,6 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The most events that a batch looks at, so that later stages needn't wait for long.
 const LONGEST_BATCH: usize = 4_096;
-
-/// Why a stage can't handle events now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// The event can never be handled.
-    Event(String),
-    /// The event may be at fault, or not. It becomes a dead letter after several attempts.
-    Attempt(String),
-    /// The event isn't at fault, so the stage waits until it works again.
-    Wait(String),
-}
-
-/// What a stage decides about an event.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    Passed,
-    /// Later stages don't get it. They find that out by applying the same filter.
-    Stopped,
-    /// Later stages don't get it, for this reason, which is stored.
-    Rejected(String),
-}
-
-/// A stage that handles events in batches.
-pub(super) trait Handler: Send {
-    /// Returns the most events in a batch.
-    fn batch(&self) -> usize {
-        1
-    }
-
-    /// Whether the batch is large enough already.
-    fn is_full(&self) -> bool {
-        false
-    }
-
-    /// Begins a batch. If the one before has failed, its events come again.
-    fn begin(&mut self) {}
-
-    /// Takes an event into the batch.
-    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure>;
-
-    /// Handles the batch. Its events are handled afterwards.
-    fn finish(&mut self) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    /// Returns the events of the batch that later stages don't get, if that was decided only in
-    /// [`finish`](Self::finish): they are rejected or dead.
-    fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
-        Vec::new()
-    }
-
-    /// Makes everything durable that was handled. The position is stored afterwards.
-    fn sync(&mut self) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    /// Whether the position must be stored before the next batch.
-    fn must_store(&self) -> bool {
-        false
-    }
-
-    /// Does what is due when the position is stored.
-    fn stored(&mut self) {}
-}
-
-/// How a stage is created and repeated.
-#[derive(Clone)]
-pub(super) struct Recipe {
-    /// Creates the handler, on the stage's thread.
-    pub(super) make: Arc<dyn Fn() -> Result<Box<dyn Handler>, Failure> + Send + Sync>,
-    /// How often an event may fail before it becomes a dead letter.
-    pub(super) attempts: u32,
-    pub(super) longest_pause: Duration,
-}
 
 /// How long events took from their publication until a stage had handled them, in seconds. For each event of
 /// a batch, this is the time of the first one.
@@ -139,12 +66,6 @@ impl Default for Progress {
             last_error: Mutex::new(None),
             has_ended: Mutex::new(false),
         }
-    }
-}
-
-impl fmt::Debug for Recipe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recipe").field("attempts", &self.attempts).finish_non_exhaustive()
     }
 }
 

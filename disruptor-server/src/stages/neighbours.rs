@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use disruptor_engine::Sequence;
-use disruptor_engine::config::closest;
+use disruptor_engine::config::{Problem, closest};
 
-use super::{Definition, Delivery, Problem};
+use super::{Definition, Delivery, targets};
 use crate::inlet::{Inlet, InletError};
 
-/// All pipelines that were created with the same [`StageKinds`](super::StageKinds).
+/// All pipelines that were created with the same `StageKinds`.
 #[derive(Debug, Default)]
-pub(super) struct Neighbours {
+pub(crate) struct Neighbours {
     open: Mutex<BTreeMap<String, Neighbour>>,
     /// Tells pipelines apart that have the same name after each other.
     count: AtomicU64,
-    pub(super) relay: OnceLock<Box<dyn Relay>>,
+    pub(crate) relay: OnceLock<Box<dyn Relay>>,
 }
 
 /// Publishes to pipelines that other servers lead.
@@ -36,7 +36,7 @@ struct Neighbour {
 
 /// Removes a pipeline from its neighbours when it is dropped.
 #[derive(Debug)]
-pub(super) struct Membership {
+pub(crate) struct Membership {
     neighbours: Arc<Neighbours>,
     name: String,
     number: u64,
@@ -57,7 +57,7 @@ impl Neighbours {
     }
 
     /// Adds a pipeline, unless its events could come back to it.
-    pub(super) fn add(
+    pub(crate) fn add(
         self: &Arc<Self>,
         definition: &Definition,
         inlet: Inlet,
@@ -66,19 +66,19 @@ impl Neighbours {
         check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))?;
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        let neighbour = Neighbour { number, inlet, targets: definition.targets().into_keys().collect() };
+        let neighbour = Neighbour { number, inlet, targets: targets(definition).into_keys().collect() };
         open.insert(definition.name.clone(), neighbour);
         Ok(Membership { neighbours: Arc::clone(self), name: definition.name.clone(), number })
     }
 
     /// Finds out whether the events of a pipeline could come back to it.
-    pub(super) fn check(&self, definition: &Definition) -> Result<(), Problem> {
+    pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
         let open = self.open();
         check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))
     }
 
     /// Returns access to a pipeline, or says that there is none.
-    pub(super) fn inlet(&self, name: &str) -> Result<Inlet, String> {
+    pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
         let open = self.open();
         if let Some(neighbour) = open.get(name) {
             return Ok(neighbour.inlet.clone());
@@ -93,11 +93,11 @@ impl Neighbours {
 
 /// Finds pipelines in a file that would publish to each other in a circle.
 pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)> {
-    let targets: BTreeMap<_, BTreeSet<_>> = definitions
+    let all: BTreeMap<_, BTreeSet<_>> = definitions
         .iter()
-        .map(|definition| (definition.name.as_str(), definition.targets().into_keys().collect()))
+        .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
-    let problem = |(index, definition)| Some((index, check(definition, |name| targets.get(name)).err()?));
+    let problem = |(index, definition)| Some((index, check(definition, |name| all.get(name)).err()?));
     definitions.iter().enumerate().filter_map(problem).collect()
 }
 
@@ -105,7 +105,7 @@ fn check<'a>(
     definition: &Definition,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
-    for (target, place) in definition.targets() {
+    for (target, place) in targets(definition) {
         let Some(way) = find_way(&target, &definition.name, &targets_of) else { continue };
         let way: Vec<_> =
             [&definition.name].into_iter().chain(&way).map(|name| format!("`{name}`")).collect();

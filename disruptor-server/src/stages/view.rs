@@ -2,24 +2,31 @@
 
 use std::sync::Arc;
 
+use disruptor_engine::config::Problem;
 use disruptor_engine::{ConsumeError, Consumer, Event, Sequence};
 use jaq_json::Val;
 use serde::de::IgnoredAny;
 
-use super::jq::{Program, is_deep, parse, with_room, write};
-use super::simple::Simple;
+use crate::pipeline::jq::{Program, is_deep, parse, with_room, write};
+use crate::pipeline::simple::Simple;
 
 /// A filter or a map.
 #[derive(Clone, Debug)]
-pub(super) struct PureStage {
-    pub(super) name: String,
-    pub(super) program: Arc<Program>,
-    pub(super) is_map: bool,
+pub(crate) struct PureStage {
+    name: String,
+    program: Arc<Program>,
+    pub(crate) is_map: bool,
     /// A quicker form of a filter, if it has one.
-    pub(super) simple: Option<Arc<Simple>>,
+    simple: Option<Arc<Simple>>,
 }
 
 impl PureStage {
+    pub(super) fn compile(name: &str, text: &str, is_map: bool) -> Result<Self, Vec<Problem>> {
+        let program = Arc::new(Program::compile(text)?);
+        let simple = if is_map { None } else { Simple::read(text).map(Arc::new) };
+        Ok(Self { name: name.to_owned(), program, is_map, simple })
+    }
+
     /// Returns the data as later stages get it, or `None` if the event doesn't pass.
     fn apply(&self, event: &Event<'_>, data: Val) -> Result<Option<Val>, String> {
         // A map changes its input in place if nobody else has it.
@@ -38,7 +45,7 @@ impl PureStage {
 
 /// What happened to an event on its way through the stages of a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Passage {
+pub(crate) enum Passage {
     /// It has passed all of them.
     Passed,
     /// The stage with this index didn't let it pass.
@@ -49,7 +56,7 @@ pub(super) enum Passage {
 
 /// Filters and maps in their order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct View {
+pub(crate) struct View {
     stages: Vec<PureStage>,
     has_maps: bool,
     /// The data of the last event, if a map has changed it.
@@ -57,21 +64,21 @@ pub(super) struct View {
 }
 
 impl View {
-    pub(super) fn new(stages: Vec<PureStage>) -> Self {
+    pub(crate) fn new(stages: Vec<PureStage>) -> Self {
         Self { has_maps: stages.iter().any(|stage| stage.is_map), stages, data: Vec::new() }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.stages.is_empty()
     }
 
     /// Returns the name of the stage with this index.
-    pub(super) fn name(&self, index: usize) -> &str {
+    pub(crate) fn name(&self, index: usize) -> &str {
         &self.stages[index].name
     }
 
     /// Sends an event through all stages. [`see`](Self::see) then returns it as it is behind them.
-    pub(super) fn pass(&mut self, event: &Event<'_>) -> Passage {
+    pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
         if self.stages.is_empty() {
             return Passage::Passed;
         }
@@ -114,12 +121,12 @@ impl View {
     }
 
     /// Whether the data that a map has written is JSON. jq also knows values that JSON doesn't have.
-    pub(super) fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         !self.has_maps || serde_json::from_slice::<IgnoredAny>(&self.data).is_ok()
     }
 
     /// Returns the event that has just passed, with the data that the maps have given it.
-    pub(super) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
+    pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
         if self.has_maps { event.with_payload(&self.data) } else { event }
     }
 }
@@ -132,7 +139,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(consumer: Consumer, view: View) -> Self {
+    pub(crate) fn new(consumer: Consumer, view: View) -> Self {
         Self { consumer, view }
     }
 

@@ -1,22 +1,18 @@
 //! Gives events to a program, which answers each with a line.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
 use disruptor_engine::{Event, Outcome, Sequence};
 use serde::Deserialize;
 
+use super::api::{ExecStage, Secret};
 use super::deliveries::Deliveries;
-use super::program::{Program, Trouble};
-use super::stage::ExecStage;
-use super::worker::{Failure, Handler, Taken};
-use super::{Problem, StageKinds};
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::process::{Program, Trouble};
+use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use crate::text::is_value;
-
-/// The size of a batch in bytes from which it takes no more events.
-const LARGEST: usize = 4 << 20;
 
 /// What a program can say against an event.
 #[derive(Debug, Deserialize)]
@@ -28,7 +24,7 @@ enum Answer {
     Error(String),
 }
 
-pub(super) struct Exec {
+struct Exec {
     stage: ExecStage,
     command: Arc<[String]>,
     program: Option<Program>,
@@ -41,46 +37,56 @@ pub(super) struct Exec {
     refused: Vec<(Sequence, Outcome)>,
 }
 
-/// Finds mistakes in the definition of a stage. `place` is its JSON pointer.
-pub(super) fn check(stage: &ExecStage, kinds: &StageKinds, place: &str) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let at = |key: &str, text: String| Problem::new(text).at(format!("{place}/{key}"));
-    if !kinds.programs.contains_key(&stage.program) && !kinds.is_trial {
-        let known: Vec<_> = kinds.programs.keys().map(|name| format!("`{name}`")).collect();
-        let add = format!(
-            "the operator can allow it: add `{} = [\"/path/to/program\"]` to `allow.programs` in the \
-             server's configuration",
-            stage.program.escape_debug()
-        );
-        let help = if known.is_empty() { add } else { format!("choose from {}, or {add}", known.join(", ")) };
-        let text = format!("this server may not run a program `{}`", stage.program.escape_debug());
-        problems.push(at("program", text).help(help));
+impl<'a> Kind<'a> for &'a ExecStage {
+    fn name(&self) -> &'static str {
+        "exec"
     }
-    if !(1..=10_000).contains(&stage.batch) {
-        let text = format!("a program can't get {} events at a time", stage.batch);
-        problems.push(at("batch", text).help("choose 1 to 10000"));
+
+    fn check(&self, check: &mut Check<'_>) {
+        if let Some(permissions) = check.permissions()
+            && !permissions.programs.contains_key(&self.program)
+        {
+            let program = self.program.escape_debug();
+            let known: Vec<_> = permissions.programs.keys().map(|name| format!("`{name}`")).collect();
+            let add = format!(
+                "the operator can allow it: add `{program} = [\"/path/to/program\"]` to `allow.programs` in \
+                 the server's configuration"
+            );
+            let help =
+                if known.is_empty() { add } else { format!("choose from {}, or {add}", known.join(", ")) };
+            check.error("/program", format!("this server may not run a program `{program}`"), help);
+        }
+        check.batch(self.batch);
+        check.attempts(self.attempts);
+        check.timeout(self.timeout.0);
     }
-    if stage.attempts == 0 {
-        let text = "an event needs at least one attempt".to_owned();
-        problems.push(at("attempts", text).help("choose 1 or more"));
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (stage, environment, source) =
+            (ExecStage::clone(self), context.environment.clone(), context.source());
+        let recipe = Recipe::new(move || Ok(Exec::new(stage.clone(), &environment, source.clone())));
+        Recipe { attempts: self.attempts, ..recipe }
     }
-    if stage.timeout.0 < Duration::from_millis(1) {
-        problems.push(at("timeout", "no program is that fast".to_owned()).help("choose 1 ms or more"));
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
     }
-    problems
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        self.to.iter().map(|to| ("/to".to_owned(), to.as_str())).collect()
+    }
 }
 
 impl Exec {
-    /// The definition was checked before.
-    pub(super) fn new(stage: ExecStage, kinds: &StageKinds, source: String) -> Self {
-        let command = kinds.programs.get(&stage.program).cloned().unwrap_or_default();
+    fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
+        let command = environment.permissions.programs[&stage.program].clone();
         Self {
             writer: Writer::new(Frame::Lines, !stage.envelope),
             command: command.into(),
             program: None,
             lines: BytesMut::new(),
             events: Vec::new(),
-            deliveries: Deliveries::new(Arc::clone(&kinds.neighbours), source),
+            deliveries: Deliveries::new(Arc::clone(&environment.neighbours), source),
             refused: Vec::new(),
             stage,
         }
@@ -117,7 +123,7 @@ impl Handler for Exec {
     }
 
     fn is_full(&self) -> bool {
-        self.lines.len() >= LARGEST
+        self.lines.len() >= MAX_BATCH_BYTES
     }
 
     fn begin(&mut self) {

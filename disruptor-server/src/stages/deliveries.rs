@@ -11,8 +11,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use disruptor_engine::{Event, Message, PublishError, Sequence};
 use serde::{Deserialize, Serialize};
 
+use super::handler::Failure;
 use super::neighbours::Neighbours;
-use super::worker::Failure;
 use crate::inlet::{Inlet, InletError};
 
 /// The number of events that a target may take in before the stage's position is stored: a part of those

@@ -1,12 +1,14 @@
 //! The targets that stages may call. A name counts, and also the address to which it leads, because whoever
 //! controls a name can point it at a private address.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::LazyLock;
 
+use disruptor_engine::config::Problem;
+use ipnet::IpNet;
 use ureq::http::Uri;
 use ureq::http::uri::Authority;
-
-use super::Problem;
 
 /// The targets that the operator has allowed.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +28,7 @@ enum Host {
     Name(String),
     /// All names that end in this, which begins with a dot.
     Below(String),
-    /// All addresses that have the first bits in common with this one.
-    Network(IpAddr, u32),
+    Network(IpNet),
 }
 
 impl Target {
@@ -41,11 +42,10 @@ impl Target {
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         if let Some((address, bits)) = rest.split_once('/') {
-            let address: IpAddr = address.parse().ok()?;
-            let bits = bits.parse().ok().filter(|bits| *bits <= width(address))?;
-            return Some(Self { host: Host::Network(address, bits), port: None });
+            let network = IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?;
+            return Some(Self { host: Host::Network(network), port: None });
         }
-        let whole = |address| Host::Network(address, width(address));
+        let whole = |address: IpAddr| Host::Network(address.into());
         if let Ok(address) = rest.parse::<IpAddr>() {
             return Some(Self { host: whole(address), port: scheme_port });
         }
@@ -80,24 +80,12 @@ impl Target {
 
     fn allows_address(&self, address: IpAddr) -> bool {
         match &self.host {
-            Host::Network(network, bits) => match (network, address) {
-                (IpAddr::V4(network), IpAddr::V4(address)) => {
-                    (network.to_bits() ^ address.to_bits()).checked_shr(32 - bits).unwrap_or(0) == 0
-                }
-                (IpAddr::V6(network), IpAddr::V6(address)) => {
-                    (network.to_bits() ^ address.to_bits()).checked_shr(128 - bits).unwrap_or(0) == 0
-                }
-                _ => false,
-            },
+            Host::Network(network) => network.contains(&address),
             // This name never leads anywhere else.
             Host::Name(name) => name == "localhost" && address.is_loopback(),
             Host::Below(_) => false,
         }
     }
-}
-
-fn width(address: IpAddr) -> u32 {
-    if address.is_ipv4() { 32 } else { 128 }
 }
 
 /// The host and port of a web address.
@@ -130,6 +118,13 @@ impl Origin {
     }
 }
 
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
 impl Targets {
     pub(super) fn new(texts: &[String]) -> Result<Self, Vec<Problem>> {
         let (mut allowed, mut problems) = (Vec::new(), Vec::new());
@@ -138,8 +133,7 @@ impl Targets {
                 Some(target) => allowed.push(target),
                 None => {
                     let help = "write a host as in `hooks.example.com`, `*.example.com:8443`, \
-                    `127.0.0.1:9000` or \
-                                `10.0.0.0/8`";
+                                `127.0.0.1:9000` or `10.0.0.0/8`";
                     let problem = Problem::new(format!("`{}` is not a target", text.escape_debug()));
                     problems.push(problem.at(format!("/targets/{index}")).help(help));
                 }
@@ -148,8 +142,26 @@ impl Targets {
         if problems.is_empty() { Ok(Self { allowed }) } else { Err(problems) }
     }
 
-    /// Whether stages may call this host at all. Its addresses are checked with each call.
-    pub(super) fn allows(&self, origin: &Origin) -> bool {
+    /// Says why stages may not call this host at all. Its addresses are checked for each connection.
+    pub(super) fn check(&self, origin: &Origin) -> Result<(), String> {
+        if self.allows(origin) { Ok(()) } else { Err(format!("this server may not call `{origin}`")) }
+    }
+
+    /// Returns those of a host's addresses that stages may connect to, or says why there are none.
+    pub(super) fn select(&self, origin: &Origin, found: &[SocketAddr]) -> Result<Vec<SocketAddr>, String> {
+        let allowed: Vec<_> = found.iter().copied().filter(|it| self.allows_resolved(*it)).collect();
+        match found.first() {
+            None => Err(format!("`{}` has no address", origin.host)),
+            Some(address) if allowed.is_empty() => Err(format!(
+                "`{}` resolves to the private address {}, which isn't in `allow.targets`",
+                origin.host,
+                address.ip()
+            )),
+            Some(_) => Ok(allowed),
+        }
+    }
+
+    fn allows(&self, origin: &Origin) -> bool {
         let allowed = self.allowed.iter().filter(|target| target.allows_port(origin.port));
         match origin.host.parse() {
             Ok(address) => self.allows_address(SocketAddr::new(address, origin.port)),
@@ -158,7 +170,7 @@ impl Targets {
     }
 
     /// Whether stages may connect to an address to which an allowed name leads.
-    pub(super) fn allows_resolved(&self, address: SocketAddr) -> bool {
+    fn allows_resolved(&self, address: SocketAddr) -> bool {
         is_public(address.ip()) || self.allows_address(address)
     }
 
@@ -168,40 +180,27 @@ impl Targets {
     }
 }
 
-/// Whether an address belongs to the public internet. The lists are those of IANA's special-purpose
-/// registries.
+/// The networks that aren't on the public internet, from IANA's special-purpose registries. The first three
+/// IPv6 networks are everything outside `2000::/3`.
+static PRIVATE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
+    let networks = "0.0.0.0/8 10.0.0.0/8 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 172.16.0.0/12 \
+                    192.0.0.0/24 192.0.2.0/24 192.88.99.0/24 192.168.0.0/16 198.18.0.0/15 198.51.100.0/24 \
+                    203.0.113.0/24 224.0.0.0/3 ::/3 4000::/2 8000::/1 2001::/23 2001:db8::/32 3fff::/20";
+    networks.split(' ').map(|network| network.parse().expect("a network")).collect()
+});
+
 fn is_public(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(address) => is_public_v4(address),
-        IpAddr::V6(address) => is_public_v6(address),
-    }
-}
-
-fn is_public_v4(address: Ipv4Addr) -> bool {
-    let [a, b, c, _] = address.octets();
-    let is_special = address.is_private()
-        || address.is_loopback()
-        || address.is_link_local()
-        || address.is_documentation()
-        || matches!(
-            (a, b, c),
-            (0 | 224.., ..) | (100, 64..=127, _) | (192, 0, 0) | (192, 88, 99) | (198, 18 | 19, _)
-        );
-    !is_special
-}
-
-fn is_public_v6(address: Ipv6Addr) -> bool {
-    let segments = address.segments();
-    match segments {
-        // NAT64 and 6to4 carry an IPv4 address.
-        [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
-            is_public_v4(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)))
-        }
-        // Protocols, documentation.
-        [0x2001, 0..0x200, ..] | [0x2001, 0xdb8, ..] | [0x3fff, 0..0x1000, ..] => false,
-        // All other public addresses begin with the bits 001.
-        [first, ..] => first & 0xe000 == 0x2000,
-    }
+    let address = match address.to_canonical() {
+        IpAddr::V6(address) => match address.segments() {
+            // NAT64 and 6to4 carry an IPv4 address.
+            [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
+                Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)).into()
+            }
+            _ => address.into(),
+        },
+        address @ IpAddr::V4(_) => address,
+    };
+    !PRIVATE.iter().any(|network| network.contains(&address))
 }
 
 #[cfg(test)]
@@ -281,6 +280,20 @@ mod tests {
         assert!(resolved(&targets(&["127.0.0.1:443"]), "[::ffff:127.0.0.1]:443"));
         assert!(resolved(&targets(&["localhost"]), "127.0.0.1:443"));
         assert!(!resolved(&targets(&["localhost"]), "10.0.0.1:443"));
+    }
+
+    #[test]
+    fn private_ranges_end_where_the_registries_say() {
+        let private = "0.255.255.255 100.127.255.255 172.31.255.255 192.0.0.255 192.0.2.1 192.88.99.1 \
+                       198.19.255.255 198.51.100.1 203.0.113.1 224.0.0.0 240.0.0.1 1fff::1 4000:: ff02::1 \
+                       2001:1ff::1 2001:db8::1 3fff:fff::1 64:ff9b:1::808:808";
+        let public = "1.0.0.0 100.63.255.255 100.128.0.0 172.32.0.0 192.0.1.0 198.20.0.0 223.255.255.255 \
+                      2000:: 2001:200:: 2001:db9:: 3fff:1000:: 64:ff9b::808:808 2002:808:808::";
+        for (addresses, expected) in [(private, false), (public, true)] {
+            for address in addresses.split(' ') {
+                assert_eq!(is_public(address.parse().expect(address)), expected, "{address}");
+            }
+        }
     }
 
     #[test]

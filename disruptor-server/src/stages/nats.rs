@@ -5,32 +5,28 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::{Client, ConnectOptions, HeaderMap, Subscriber, jetstream};
 use bytes::Bytes;
 use disruptor_engine::{Event, Sequence};
 use futures_util::StreamExt;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Runtime;
 use ureq::http::Uri;
 
+use super::api::{NatsStage, Secret};
 use super::deliveries::delivery_id;
-use super::stage::{NatsStage, Secret};
+use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;
-use super::worker::{Failure, Handler, Taken};
-use super::{Problem, StageKinds};
-
-/// The size of a batch in bytes from which it takes no more events.
-const LARGEST: usize = 4 << 20;
+use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions};
+use crate::outgoing::tls_config;
 
 /// The longest subject that makes sense.
 const LONGEST_SUBJECT: usize = 255;
 
-pub(super) struct Nats {
+struct Nats {
     stage: NatsStage,
-    kinds: StageKinds,
+    permissions: Arc<Permissions>,
     /// The pipeline and the stage.
     source: String,
     messages: Vec<Message>,
@@ -70,74 +66,73 @@ fn origin(url: &str) -> Result<(Origin, bool), String> {
     Ok((Origin::new(authority, 4222), is_tls))
 }
 
-/// Finds mistakes in the definition of a stage. `place` is its JSON pointer.
-pub(super) fn check(stage: &NatsStage, kinds: &StageKinds, place: &str) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let at = |key: &str, text: String| Problem::new(text).at(format!("{place}/{key}"));
-    match origin(&stage.url) {
-        Err(reason) => {
-            let text =
-                format!("`{}` is not the address of a NATS server: {reason}", stage.url.escape_debug());
-            problems.push(at("url", text).help("write it as in `nats://127.0.0.1:4222`"));
+impl<'a> Kind<'a> for &'a NatsStage {
+    fn name(&self) -> &'static str {
+        "nats"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        match origin(&self.url) {
+            Ok((origin, _)) => check.origin(&origin),
+            Err(reason) => {
+                let text = format!("`{}` is not the URL of a NATS server: {reason}", self.url.escape_debug());
+                check.error("/url", text, "write it as in `nats://127.0.0.1:4222`");
+            }
         }
-        Ok((origin, _)) => {
-            problems.extend(kinds.refusal(&origin).map(|problem| problem.at(format!("{place}/url"))))
+        let is_token = |part: &str| {
+            !["", "*", ">"].contains(&part)
+                && !part.contains(|it: char| it.is_whitespace() || it.is_control())
+        };
+        if self.subject.len() > LONGEST_SUBJECT || !self.subject.split('.').all(is_token) {
+            let text = format!("`{}` can't be a subject to publish to", self.subject.escape_debug());
+            check.error("/subject", text, "write words with dots between them, as in `orders.new`");
         }
+        if self.user.is_some() != self.password.is_some() {
+            let (there, missing) =
+                if self.user.is_some() { ("user", "password") } else { ("password", "user") };
+            check.error(
+                &format!("/{there}"),
+                format!("`{there}` needs `{missing}`"),
+                format!("add `{missing}`"),
+            );
+        }
+        check.batch(self.batch);
+        check.timeout(self.timeout.0);
     }
-    let is_plain =
-        |part: &str| !part.is_empty() && !part.contains(|it: char| it.is_whitespace() || it.is_control());
-    let has_wildcard = stage.subject.split('.').any(|part| part == "*" || part == ">");
-    if stage.subject.len() > LONGEST_SUBJECT || !stage.subject.split('.').all(is_plain) || has_wildcard {
-        let text = format!("`{}` can't be a subject to publish to", stage.subject.escape_debug());
-        problems.push(at("subject", text).help("write words with dots between them, as in `orders.new`"));
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (stage, source) = (NatsStage::clone(self), context.source());
+        let permissions = Arc::clone(&context.environment.permissions);
+        Recipe::new(move || Nats::new(stage.clone(), Arc::clone(&permissions), source.clone()))
     }
-    if stage.user.is_some() != stage.password.is_some() {
-        let (there, missing) = if stage.user.is_some() { ("user", "password") } else { ("password", "user") };
-        problems.push(at(there, format!("`{there}` needs `{missing}`")).help(format!("add `{missing}`")));
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        let secrets = [("/token", &self.token), ("/password", &self.password)];
+        secrets.into_iter().filter_map(|(pointer, it)| Some((pointer.to_owned(), it.as_ref()?))).collect()
     }
-    if !(1..=10_000).contains(&stage.batch) {
-        let text = format!("the stage can't send {} messages at a time", stage.batch);
-        problems.push(at("batch", text).help("choose 1 to 10000"));
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
     }
-    if stage.timeout.0 < Duration::from_millis(1) {
-        problems.push(at("timeout", "no server is that fast".to_owned()).help("choose 1 ms or more"));
-    }
-    problems
 }
 
 impl Nats {
-    /// The definition was checked before.
-    pub(super) fn new(stage: NatsStage, kinds: StageKinds, source: String) -> Result<Self, Failure> {
+    fn new(stage: NatsStage, permissions: Arc<Permissions>, source: String) -> Result<Self, Failure> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("nats")
             .enable_all()
             .build()
             .map_err(|error| Failure::Wait(format!("cannot start a thread for NATS: {error}")))?;
-        Ok(Self { stage, kinds, source, messages: Vec::new(), size: 0, connection: None, runtime })
+        Ok(Self { stage, permissions, source, messages: Vec::new(), size: 0, connection: None, runtime })
     }
 
     /// Finds the addresses of the server that the operator allows.
     fn addresses(&self, origin: &Origin) -> Result<Vec<SocketAddr>, Failure> {
-        let (host, port) = (&origin.host, origin.port);
-        let failed =
-            |reason: String| Failure::Wait(format!("cannot reach the NATS server `{host}:{port}`: {reason}"));
-        if let Some(problem) = self.kinds.refusal(origin) {
-            return Err(failed(problem.text));
-        }
-        let found = (host.as_str(), port).to_socket_addrs().map_err(|error| failed(error.to_string()))?;
-        let (allowed, private): (Vec<_>, Vec<_>) =
-            found.partition(|address| self.kinds.targets.allows_resolved(*address));
-        match (allowed.is_empty(), private.first()) {
-            (true, Some(address)) => {
-                let address = address.ip();
-                Err(failed(format!(
-                    "it has the private address {address}, which the operator hasn't allowed"
-                )))
-            }
-            (true, None) => Err(failed("it has no address".to_owned())),
-            _ => Ok(allowed),
-        }
+        let failed = |reason| Failure::Wait(format!("cannot reach the NATS server `{origin}`: {reason}"));
+        let found = (origin.host.as_str(), origin.port).to_socket_addrs();
+        let found: Vec<_> = found.map_err(|error| failed(error.to_string()))?.collect();
+        self.permissions.targets.select(origin, &found).map_err(failed)
     }
 
     fn connect(&self) -> Result<Connection, Failure> {
@@ -165,7 +160,10 @@ impl Nats {
         }
         if is_tls {
             // The connection goes to an address that was checked, and the certificate is that of the name.
-            options = options.require_tls(true).tls_server_name(&origin.host).tls_client_config(self.tls()?);
+            options = options
+                .require_tls(true)
+                .tls_server_name(&origin.host)
+                .tls_client_config(tls_config(&self.permissions.authorities));
         }
         let servers: Vec<String> = addresses.iter().map(|address| format!("nats://{address}")).collect();
         let failed = |error: &dyn std::fmt::Display| {
@@ -182,18 +180,6 @@ impl Nats {
         };
         let limited = async { tokio::time::timeout(self.stage.timeout.0, connected).await };
         self.runtime.block_on(limited).unwrap_or_else(|_| Err(failed(&"it gives no answer")))
-    }
-
-    fn tls(&self) -> Result<ClientConfig, Failure> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().cloned());
-        let own = self.kinds.authorities.iter().map(|certificate| certificate.der().to_vec().into());
-        roots.add_parsable_certificates(own);
-        #[expect(deprecated, reason = "the other provider takes minutes to build")]
-        let crypto = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(crypto).with_safe_default_protocol_versions();
-        let config = config.map_err(|error| Failure::Wait(error.to_string()))?;
-        Ok(config.with_root_certificates(roots).with_no_client_auth())
     }
 }
 
@@ -285,7 +271,7 @@ impl Handler for Nats {
     }
 
     fn is_full(&self) -> bool {
-        self.size >= LARGEST
+        self.size >= MAX_BATCH_BYTES
     }
 
     fn begin(&mut self) {

@@ -1,30 +1,25 @@
 //! Sends events to a web address.
 
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
 use disruptor_engine::{Event, Sequence};
 use ureq::http::{HeaderName, HeaderValue, StatusCode, Uri};
-use ureq::tls::{Certificate, TlsConfig};
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Error};
 
-use super::stage::HttpStage;
-use super::targets::{Origin, Targets};
-use super::worker::{Failure, Handler, Taken};
-use super::{Problem, StageKinds};
+use super::api::{HttpStage, Secret};
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::targets::Origin;
+use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions, pointer};
 use crate::lines::{Frame, Writer};
-
-/// The size of a request in bytes from which it takes no more events.
-const LARGEST: usize = 4 << 20;
+use crate::outgoing::http_config;
 
 /// The number of characters of an answer that an error quotes.
 const QUOTED: usize = 200;
 
-pub(super) struct Webhook {
+struct Webhook {
     agent: Agent,
     url: String,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -36,70 +31,56 @@ pub(super) struct Webhook {
     events: Option<(Sequence, Sequence)>,
 }
 
-/// Finds mistakes in the definition of a stage. `place` is its JSON pointer.
-pub(super) fn check(stage: &HttpStage, kinds: &StageKinds, place: &str) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let at = |key: &str, text: String| Problem::new(text).at(format!("{place}/{key}"));
-    let origin = stage.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url));
-    match origin {
-        Err(reason) => {
-            let help = "write it as in `https://hooks.example.com/orders`";
-            problems.push(at("url", format!("`{}` is not a web address: {reason}", stage.url)).help(help));
+impl<'a> Kind<'a> for &'a HttpStage {
+    fn name(&self) -> &'static str {
+        "http"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        match self.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url)) {
+            Ok(origin) => check.origin(&origin),
+            Err(reason) => {
+                let help = "write it as in `https://hooks.example.com/orders`";
+                check.error("/url", format!("`{}` is not a URL: {reason}", self.url), help);
+            }
         }
-        Ok(origin) => {
-            problems.extend(kinds.refusal(&origin).map(|problem| problem.at(format!("{place}/url"))))
+        for (name, value) in &self.headers {
+            let is_reserved = ["content-length", "transfer-encoding", "host", "connection"]
+                .iter()
+                .any(|reserved| name.eq_ignore_ascii_case(reserved));
+            let pointer = pointer("headers", name);
+            if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
+                let help = "use a name without spaces or colons, and a value without line breaks";
+                check.error(&pointer, format!("`{name}` or its value can't be a header"), help);
+            } else if is_reserved {
+                check.error(&pointer, format!("the server itself sets the header `{name}`"), "remove it");
+            }
         }
+        check.batch(self.batch);
+        check.attempts(self.attempts);
+        check.timeout(self.timeout.0);
     }
-    for (name, value) in &stage.headers {
-        let is_reserved = ["content-length", "transfer-encoding", "host", "connection"]
-            .iter()
-            .any(|reserved| name.eq_ignore_ascii_case(reserved));
-        if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
-            problems.push(at(&format!("headers/{name}"), format!("`{name}` or its value can't be a header")));
-        } else if is_reserved {
-            problems
-                .push(at(&format!("headers/{name}"), format!("the server itself sets the header `{name}`")));
-        }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (stage, permissions) = (HttpStage::clone(self), Arc::clone(&context.environment.permissions));
+        let recipe = Recipe::new(move || Ok(Webhook::new(&stage, &permissions)));
+        Recipe { attempts: self.attempts, longest_pause: self.longest_pause.0, ..recipe }
     }
-    if !(1..=10_000).contains(&stage.batch) {
-        problems.push(
-            at("batch", format!("a request can't have {} events", stage.batch)).help("choose 1 to 10000"),
-        );
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        self.headers.iter().map(|(name, value)| (pointer("headers", name), value)).collect()
     }
-    if stage.attempts == 0 {
-        problems
-            .push(at("attempts", "an event needs at least one attempt".to_owned()).help("choose 1 or more"));
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
     }
-    if stage.timeout.0 < Duration::from_millis(1) {
-        problems.push(at("timeout", "no request is that fast".to_owned()).help("choose 1 ms or more"));
-    }
-    problems
 }
 
 impl Webhook {
-    /// The definition was checked before.
-    pub(super) fn new(stage: &HttpStage, kinds: &StageKinds) -> Self {
-        let mozilla = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().map(|der| Certificate::from_der(der));
-        let roots = mozilla.chain(kinds.authorities.iter().cloned());
-        #[expect(deprecated, reason = "the other provider takes minutes to build")]
-        let crypto = Arc::new(rustls::crypto::ring::default_provider());
-        let config = Agent::config_builder()
-            // A redirect could lead to a target that isn't allowed, and a proxy from the environment to any.
-            .max_redirects(0)
-            .proxy(None)
-            .http_status_as_error(false)
-            .timeout_global(Some(stage.timeout.0))
-            .user_agent(concat!("disruptor/", env!("CARGO_PKG_VERSION")))
-            .tls_config(
-                TlsConfig::builder()
-                    .unversioned_rustls_crypto_provider(crypto)
-                    .root_certs(roots.into())
-                    .build(),
-            )
-            .build();
-        let resolver =
-            AllowedOnly { targets: Arc::clone(&kinds.targets), system: DefaultResolver::default() };
-        let header = |(name, value): (&String, &super::Secret)| {
+    fn new(stage: &HttpStage, permissions: &Arc<Permissions>) -> Self {
+        let config = http_config(&permissions.authorities, stage.timeout.0).build();
+        let resolver = AllowedOnly(Arc::clone(permissions));
+        let header = |(name, value): (&String, &Secret)| {
             Some((name.parse().ok()?, HeaderValue::from_str(value.reveal()).ok()?))
         };
         Self {
@@ -173,7 +154,7 @@ impl Handler for Webhook {
     }
 
     fn is_full(&self) -> bool {
-        self.body.len() >= LARGEST
+        self.body.len() >= MAX_BATCH_BYTES
     }
 
     fn begin(&mut self) {
@@ -200,16 +181,8 @@ impl Handler for Webhook {
 
 /// Finds the addresses of allowed names, and leaves out those that aren't allowed themselves. The connection
 /// goes to one of the addresses that were checked here.
-struct AllowedOnly {
-    targets: Arc<Targets>,
-    system: DefaultResolver,
-}
-
-impl fmt::Debug for AllowedOnly {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AllowedOnly").field(&self.targets).finish()
-    }
-}
+#[derive(Debug)]
+struct AllowedOnly(Arc<Permissions>);
 
 impl Resolver for AllowedOnly {
     fn resolve(
@@ -221,21 +194,12 @@ impl Resolver for AllowedOnly {
         let refused =
             |text: String| Error::Io(std::io::Error::new(std::io::ErrorKind::PermissionDenied, text));
         let origin = Origin::of(uri).map_err(refused)?;
-        if !self.targets.allows(&origin) {
-            return Err(refused(format!("this server may not call `{}:{}`", origin.host, origin.port)));
-        }
-        let found = self.system.resolve(uri, config, timeout)?;
+        self.0.targets.check(&origin).map_err(refused)?;
+        let found = DefaultResolver::default().resolve(uri, config, timeout)?;
         let mut allowed = self.empty();
-        for address in found.iter().filter(|address| self.targets.allows_resolved(**address)) {
-            allowed.push(*address);
+        for address in self.0.targets.select(&origin, &found).map_err(refused)? {
+            allowed.push(address);
         }
-        match (allowed.is_empty(), found.first()) {
-            (true, Some(address)) => Err(refused(format!(
-                "`{}` leads to the private address {}, which the operator hasn't allowed",
-                origin.host,
-                address.ip()
-            ))),
-            _ => Ok(allowed),
-        }
+        Ok(allowed)
     }
 }

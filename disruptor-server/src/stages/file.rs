@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 use disruptor_engine::{Event, Sequence};
 
-use super::stage::FileStage;
-use super::worker::{Failure, Handler, Taken};
-use super::{Problem, StageKinds};
+use super::api::{FileStage, Secret};
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::{Check, Context, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 
 const EXTENSION: &str = "ndjson";
@@ -23,10 +23,7 @@ const BLOCK: u64 = 64 << 10;
 /// The most events that are written at a time.
 const BATCH: usize = 1_024;
 
-/// The number of bytes from which a write takes no more events.
-const LARGEST: u64 = 4 << 20;
-
-pub(super) struct Files {
+struct Files {
     directory: PathBuf,
     rotate: u64,
     keep: Option<u32>,
@@ -49,7 +46,7 @@ struct Current {
 }
 
 impl Files {
-    pub(super) fn open(directory: PathBuf, options: &FileStage) -> Result<Self, Failure> {
+    fn open(directory: PathBuf, options: &FileStage) -> Result<Self, Failure> {
         let failed = |action: &str, path: &Path, error: io::Error| {
             Failure::Wait(format!("cannot {action} {}: {error}", path.display()))
         };
@@ -117,39 +114,42 @@ impl Files {
     }
 }
 
-/// Returns the directory for the files of a stage.
-pub(super) fn place(directory: &Path, name: &str, stage: &FileStage) -> PathBuf {
-    stage.directory.as_ref().map_or_else(|| directory.join("files").join(name), PathBuf::from)
-}
+impl<'a> Kind<'a> for &'a FileStage {
+    fn name(&self) -> &'static str {
+        "file"
+    }
 
-/// Finds mistakes in the definition of a `file` stage. `place` is its JSON pointer.
-pub(super) fn check(stage: &FileStage, kinds: &StageKinds, place: &str) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    if let Some(directory) = &stage.directory {
-        let path = Path::new(directory);
-        // Links could lead out of an allowed directory, so the real path of what exists counts.
-        let existing = path.ancestors().find_map(|part| part.canonicalize().ok());
-        let is_plain =
-            path.is_absolute() && !path.components().any(|part| part == std::path::Component::ParentDir);
-        let is_below = |path: &Path, allowed: &Path| path.starts_with(allowed) || allowed.starts_with(path);
-        let is_allowed = is_plain
-            && kinds.directories.iter().any(|allowed| {
-                let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
-                path.starts_with(allowed)
-                    && existing.as_ref().is_some_and(|existing| is_below(existing, &real))
-            });
-        if !is_allowed && !kinds.is_trial {
+    fn check(&self, check: &mut Check<'_>) {
+        if let (Some(directory), Some(permissions)) = (&self.directory, check.permissions())
+            && !permissions.allows_directory(Path::new(directory))
+        {
             let help = "leave `directory` out, or let the operator add it to `allow.directories` in \
                         the server's configuration";
-            let text = format!("this server may not write to `{}`", directory.escape_debug());
-            problems.push(Problem::new(text).at(format!("{place}/directory")).help(help));
+            check.error(
+                "/directory",
+                format!("this server may not write to `{}`", directory.escape_debug()),
+                help,
+            );
+        }
+        if self.rotate.0 < 1 << 10 {
+            check.error("/rotate", format!("a file of {} is too small", self.rotate), "choose 1 KiB or more");
         }
     }
-    if stage.rotate.0 < 1 << 10 {
-        let text = format!("a file of {} is too small", stage.rotate);
-        problems.push(Problem::new(text).at(format!("{place}/rotate")).help("choose 1 KiB or more"));
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let default = || context.directory.join("files").join(context.name);
+        let (directory, stage) =
+            (self.directory.as_ref().map_or_else(default, PathBuf::from), FileStage::clone(self));
+        Recipe::new(move || Files::open(directory.clone(), &stage))
     }
-    problems
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
+    }
 }
 
 impl Handler for Files {
@@ -160,7 +160,7 @@ impl Handler for Files {
     fn is_full(&self) -> bool {
         let length = self.current.as_ref().map_or(0, |current| current.length);
         let room = if length < self.rotate { self.rotate - length } else { self.rotate };
-        self.buffer.len() as u64 >= room.min(LARGEST)
+        self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }
 
     fn begin(&mut self) {

@@ -1,0 +1,76 @@
+//! Collects the errors in the definition of a stage, and has the checks that several kinds share.
+
+use std::time::Duration;
+
+use disruptor_engine::config::Problem;
+
+use super::api::Secret;
+use super::targets::Origin;
+use super::view::PureStage;
+use super::{Environment, Permissions};
+
+/// The check of one stage. Pointers are relative to its definition.
+pub(super) struct Check<'a> {
+    pub(super) environment: &'a Environment,
+    /// The stage's name.
+    pub(super) name: &'a str,
+    pub(super) problems: Vec<Problem>,
+    /// Set by a filter or a map, which downstream stages and readers apply again.
+    pub(super) pure: Option<PureStage>,
+}
+
+impl<'a> Check<'a> {
+    pub(super) fn new(environment: &'a Environment, name: &'a str) -> Self {
+        Self { environment, name, problems: Vec::new(), pure: None }
+    }
+
+    pub(super) fn error(&mut self, pointer: &str, text: impl Into<String>, help: impl Into<String>) {
+        self.problems.push(Problem::new(text).at(pointer).help(help));
+    }
+
+    /// Returns what the operator allows, or `None` in a dry run, where everything is allowed.
+    pub(super) fn permissions(&self) -> Option<&'a Permissions> {
+        (!self.environment.is_dry_run).then_some(&self.environment.permissions)
+    }
+
+    /// Refuses the placeholder in a definition that was read from a server and sent back.
+    pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
+        for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == "***") {
+            self.error(pointer, "this secret is missing", "write it out: servers show `***` in its place");
+        }
+    }
+
+    pub(super) fn batch(&mut self, batch: u32) {
+        if !(1..=10_000).contains(&batch) {
+            self.error("/batch", format!("`batch` is out of range: {batch}"), "choose 1 to 10000");
+        }
+    }
+
+    pub(super) fn attempts(&mut self, attempts: u32) {
+        if attempts == 0 {
+            self.error("/attempts", "an event needs at least one attempt", "choose 1 or more");
+        }
+    }
+
+    pub(super) fn timeout(&mut self, timeout: Duration) {
+        if timeout < Duration::from_millis(1) {
+            self.error("/timeout", "`timeout` is too short", "choose 1 ms or more");
+        }
+    }
+
+    /// Refuses a `url` whose host the operator doesn't allow.
+    pub(super) fn origin(&mut self, origin: &Origin) {
+        if let Some(Err(text)) = self.permissions().map(|permissions| permissions.targets.check(origin)) {
+            let help = format!(
+                "the operator can allow it: add `{origin}` to `allow.targets` in the server's configuration"
+            );
+            self.error("/url", text, help);
+        }
+    }
+
+    /// Compiles a jq filter, or reports its errors.
+    pub(super) fn filter(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
+        let located = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.at(pointer));
+        PureStage::compile(self.name, text, is_map).map_err(|it| self.problems.extend(located(it))).ok()
+    }
+}

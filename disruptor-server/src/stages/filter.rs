@@ -1,0 +1,67 @@
+//! The stages `filter` and `map`. Their thread tries each event, counts, and finds those that fail. Later
+//! stages and readers then apply the same filters again.
+
+use disruptor_engine::Event;
+
+use super::api::Secret;
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::view::{Passage, View};
+use super::{Check, Context, Kind};
+
+/// The most events in a batch. Later stages wait for that many.
+const BATCH: usize = 64;
+
+/// The definition of a `filter` or a `map`.
+pub(super) struct Filter<'a> {
+    pub(super) text: &'a str,
+    pub(super) is_map: bool,
+}
+
+impl<'a> Kind<'a> for Filter<'a> {
+    fn name(&self) -> &'static str {
+        if self.is_map { "map" } else { "filter" }
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        check.pure = check.filter("", self.text, self.is_map);
+    }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let view = View::new(context.pure.cloned().into_iter().collect());
+        Recipe::new(move || Ok(Pure { view: view.clone() }))
+    }
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
+    }
+
+    fn runs_in_dry_run(&self) -> bool {
+        true
+    }
+}
+
+struct Pure {
+    /// This stage alone.
+    view: View,
+}
+
+impl Handler for Pure {
+    fn batch(&self) -> usize {
+        BATCH
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        match self.view.pass(event) {
+            Passage::Passed if self.view.is_json() => Ok(Taken::Passed),
+            Passage::Passed => Err(Failure::Event(
+                "the map's result is not JSON: it has NaN, bytes, or keys that aren't texts".to_owned(),
+            )),
+            Passage::Stopped(_) => Ok(Taken::Stopped),
+            Passage::Failed(_, reason) => Err(Failure::Event(reason)),
+        }
+    }
+}

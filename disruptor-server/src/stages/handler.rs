@@ -1,0 +1,100 @@
+//! What a running stage implements.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_engine::{Event, Outcome, Sequence};
+
+/// Why a stage can't handle events now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// The event can never be handled.
+    Event(String),
+    /// The event may be at fault, or not. It becomes a dead letter after several attempts.
+    Attempt(String),
+    /// The event isn't at fault, so the stage waits until it works again.
+    Wait(String),
+}
+
+/// What a stage decides about an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Taken {
+    Passed,
+    /// Later stages don't get it. They find that out by applying the same filter.
+    Stopped,
+    /// Later stages don't get it, for this reason, which is stored.
+    Rejected(String),
+}
+
+/// A stage that handles events in batches.
+pub(crate) trait Handler: Send {
+    /// Returns the most events in a batch.
+    fn batch(&self) -> usize {
+        1
+    }
+
+    /// Whether the batch is large enough already.
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    /// Begins a batch. If the one before has failed, its events come again.
+    fn begin(&mut self) {}
+
+    /// Takes an event into the batch.
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure>;
+
+    /// Handles the batch. Its events are handled afterwards.
+    fn finish(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Returns the events of the batch that later stages don't get, if that was decided only in
+    /// [`finish`](Self::finish): they are rejected or dead.
+    fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
+        Vec::new()
+    }
+
+    /// Makes everything durable that was handled. The position is stored afterwards.
+    fn sync(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Whether the position must be stored before the next batch.
+    fn must_store(&self) -> bool {
+        false
+    }
+
+    /// Does what is due when the position is stored.
+    fn stored(&mut self) {}
+}
+
+/// How a stage is created and repeated.
+#[derive(Clone)]
+pub(crate) struct Recipe {
+    /// Creates the handler, on the stage's thread.
+    pub(crate) make: Arc<dyn Fn() -> Result<Box<dyn Handler>, Failure> + Send + Sync>,
+    /// How often an event may fail before it becomes a dead letter.
+    pub(crate) attempts: u32,
+    pub(crate) longest_pause: Duration,
+}
+
+impl Recipe {
+    /// Returns a recipe with five attempts and a backoff of at most 10 s.
+    pub(super) fn new<H: Handler + 'static>(
+        make: impl Fn() -> Result<H, Failure> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            make: Arc::new(move || Ok(Box::new(make()?))),
+            attempts: 5,
+            longest_pause: Duration::from_secs(10),
+        }
+    }
+}
+
+impl fmt::Debug for Recipe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Recipe").field("attempts", &self.attempts).finish_non_exhaustive()
+    }
+}

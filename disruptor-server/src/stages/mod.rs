@@ -1,0 +1,184 @@
+//! What the stages of a pipeline do with an event. Each kind of stage is one file that implements [`Kind`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `filter`, `file`, `http`, `nats`, `route`, `exec`, `custom` | the kinds |
+//! | `check` | collects the errors in a stage's definition |
+//! | `handler` | what a running stage implements |
+//! | `permissions`, `targets` | what the operator allows |
+//! | `neighbours`, `deliveries` | what pipelines publish to each other |
+//! | `process` | the child process of `exec` |
+//! | `view` | events as they look downstream of filters and maps |
+
+mod check;
+mod custom;
+mod deliveries;
+mod exec;
+mod file;
+mod filter;
+pub(crate) mod handler;
+mod http;
+mod nats;
+mod neighbours;
+mod permissions;
+mod process;
+mod route;
+mod targets;
+pub(crate) mod view;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use disruptor_engine::config::Problem;
+
+use check::Check;
+pub(crate) use custom::Registry;
+pub use custom::{Stage, Verdict};
+pub(crate) use deliveries::Delivery;
+use handler::Recipe;
+pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
+pub use permissions::Allowed;
+pub(crate) use permissions::Permissions;
+use view::PureStage;
+
+use crate::pipeline as api;
+use api::{Definition, Secret, StageDefinition};
+
+/// The size at which a batch takes no more events.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+
+/// A kind of stage, implemented by its definition. Pointers are JSON pointers relative to that definition.
+trait Kind<'a> {
+    /// Returns the key that selects this kind in a definition.
+    fn name(&self) -> &'static str;
+
+    /// Reports every error in the definition, and everything in it that the operator doesn't allow.
+    fn check(&self, check: &mut Check<'_>);
+
+    /// Returns how to create the running stage. The definition has passed [`check`](Self::check).
+    fn build(&self, context: &Context<'_>) -> Recipe;
+
+    /// Returns every secret with its pointer. One that is missing here is stored as `***`.
+    fn secrets(&self) -> Vec<(String, &'a Secret)>;
+
+    /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles are refused.
+    fn targets(&self) -> Vec<(String, &'a str)>;
+
+    /// Whether the stage runs in a dry run. Otherwise a stage that passes every event replaces it.
+    fn runs_in_dry_run(&self) -> bool {
+        false
+    }
+}
+
+/// Returns the kind of a stage. This is the only match on [`StageDefinition`].
+fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
+    match stage {
+        StageDefinition::Filter(text) => Box::new(filter::Filter { text, is_map: false }),
+        StageDefinition::Map(text) => Box::new(filter::Filter { text, is_map: true }),
+        StageDefinition::File(stage) => Box::new(stage),
+        StageDefinition::Http(stage) => Box::new(stage),
+        StageDefinition::Nats(stage) => Box::new(stage),
+        StageDefinition::Route(stage) => Box::new(stage),
+        StageDefinition::Exec(stage) => Box::new(stage),
+        StageDefinition::Own(name) => Box::new(custom::Custom(name)),
+    }
+}
+
+/// What the stages of a server share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Environment {
+    pub(crate) custom: Registry,
+    pub(crate) permissions: Arc<Permissions>,
+    pub(crate) neighbours: Arc<Neighbours>,
+    /// True while examples run: stages have no effects, so they need no permissions.
+    pub(crate) is_dry_run: bool,
+}
+
+/// Where a stage runs.
+#[derive(Debug)]
+pub(crate) struct Context<'a> {
+    pub(crate) environment: &'a Environment,
+    pub(crate) definition: &'a Definition,
+    /// The pipeline's directory.
+    pub(crate) directory: &'a Path,
+    /// The stage's name.
+    pub(crate) name: &'a str,
+    /// What [`check`] has compiled, if the stage is a filter or a map.
+    pub(crate) pure: Option<&'a PureStage>,
+}
+
+impl Context<'_> {
+    /// Returns `PIPELINE/STAGE`, which tells receivers where an event comes from.
+    fn source(&self) -> String {
+        format!("{}/{}", self.definition.name, self.name)
+    }
+}
+
+/// Returns the kind of the stage that a flow calls `name`. Without a definition, that is a custom stage.
+fn kind_of<'a>(definition: &'a Definition, name: &'a str) -> Box<dyn Kind<'a> + 'a> {
+    definition.stages.get(name).map_or_else(|| Box::new(custom::Custom(name)) as _, kind)
+}
+
+/// Returns the name of a stage's kind, such as `filter`.
+pub(crate) fn kind_name(definition: &Definition, name: &str) -> &'static str {
+    kind_of(definition, name).name()
+}
+
+/// Returns the errors in the stages of a definition, and its compiled filters and maps by name.
+pub(crate) fn check(
+    definition: &Definition,
+    environment: &Environment,
+) -> (Vec<Problem>, BTreeMap<String, PureStage>) {
+    let (mut problems, mut pure) = (Vec::new(), BTreeMap::new());
+    problems.extend(environment.neighbours.check(definition).err());
+    for (name, stage) in &definition.stages {
+        let (kind, mut check) = (kind(stage), Check::new(environment, name));
+        check.secrets(&kind.secrets());
+        kind.check(&mut check);
+        let place = format!("/stages/{name}/{}", kind.name());
+        problems.extend(check.problems.into_iter().map(|problem| problem.within(&place)));
+        pure.extend(check.pure.map(|compiled| (name.clone(), compiled)));
+    }
+    (problems, pure)
+}
+
+/// Returns how to create a stage of a definition that has passed [`check`].
+pub(crate) fn build(context: &Context<'_>) -> Recipe {
+    let kind = kind_of(context.definition, context.name);
+    if context.environment.is_dry_run && !kind.runs_in_dry_run() {
+        return custom::pass_all();
+    }
+    kind.build(context)
+}
+
+/// Returns the pipelines that the stages publish to, each with a JSON pointer to its name.
+pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
+    let mut targets = BTreeMap::new();
+    for (name, stage) in &definition.stages {
+        let kind = kind(stage);
+        for (pointer, target) in kind.targets() {
+            targets.insert(target.to_owned(), format!("/stages/{name}/{}{pointer}", kind.name()));
+        }
+    }
+    targets
+}
+
+/// Returns a definition as JSON with its secrets, to be stored.
+pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
+    let mut stored = serde_json::to_value(definition)?;
+    for (name, stage) in &definition.stages {
+        let kind = kind(stage);
+        for (pointer, secret) in kind.secrets() {
+            if let Some(hidden) = stored["stages"][name][kind.name()].pointer_mut(&pointer) {
+                *hidden = secret.reveal().into();
+            }
+        }
+    }
+    serde_json::to_string_pretty(&stored)
+}
+
+/// Returns the JSON pointer to an entry of a map.
+fn pointer(map: &str, key: &str) -> String {
+    format!("/{map}/{}", key.replace('~', "~0").replace('/', "~1"))
+}

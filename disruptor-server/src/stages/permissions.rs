@@ -1,0 +1,110 @@
+//! What the operator allows stages to use.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Component, Path, PathBuf};
+
+use disruptor_engine::config::Problem;
+use rustls::pki_types::CertificateDer;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::targets::Targets;
+use crate::outgoing::read_certificates;
+
+/// What the operator allows stages and inputs to use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct Allowed {
+    /// The targets that `http` and `nats` stages may call: `hooks.example.com`, `*.example.com:8443`,
+    /// `127.0.0.1:9000` or `10.0.0.0/8`. Without any, they may call none. A name that leads to a private
+    /// address also needs that address here.
+    pub targets: Vec<String>,
+    /// The directories in which `file` stages may write, besides that of the pipeline.
+    pub directories: Vec<PathBuf>,
+    /// Files in PEM format with certificates of authorities that `http` and `nats` stages trust besides
+    /// Mozilla's list, such as that of your company.
+    pub authorities: Vec<PathBuf>,
+    /// The programs that `exec` stages may run, by name, each with its arguments:
+    /// `score: [/usr/local/bin/score, --fast]`.
+    pub programs: BTreeMap<String, Vec<String>>,
+    /// The directories from which `file` inputs may read.
+    pub read: Vec<PathBuf>,
+    /// The addresses on which `tcp` inputs may listen, besides those that only this machine reaches:
+    /// `0.0.0.0:9400`. Everybody who reaches such an address can publish.
+    pub listen: Vec<String>,
+}
+
+/// The part of [`Allowed`] that is about stages, checked.
+#[derive(Debug, Default)]
+pub(crate) struct Permissions {
+    pub(super) targets: Targets,
+    directories: Vec<PathBuf>,
+    /// Additional CA certificates.
+    pub(super) authorities: Vec<CertificateDer<'static>>,
+    /// The programs that `exec` stages may run, each with its arguments.
+    pub(super) programs: BTreeMap<String, Vec<String>>,
+}
+
+impl Permissions {
+    /// Returns the permissions even if there are errors, so that stages aren't reported for them too.
+    pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
+        let mut problems = Vec::new();
+        let targets =
+            Targets::new(&allowed.targets).map_err(|wrong| problems.extend(wrong)).unwrap_or_default();
+        for (key, directories) in [("directories", &allowed.directories), ("read", &allowed.read)] {
+            for (index, directory) in directories.iter().enumerate().filter(|(_, it)| !it.is_absolute()) {
+                let text = format!("`{}` is not an absolute path", directory.display());
+                let help = "write the whole path, beginning with `/`";
+                problems.push(Problem::new(text).at(format!("/{key}/{index}")).help(help));
+            }
+        }
+        for (name, command) in &allowed.programs {
+            if let Err(reason) = check_program(command) {
+                let help =
+                    "write the path of a program and its arguments, as in `[/usr/local/bin/score, --fast]`";
+                let text = format!("the program `{}` can't run: {reason}", name.escape_debug());
+                problems.push(Problem::new(text).at(format!("/programs/{name}")).help(help));
+            }
+        }
+        let mut authorities = Vec::new();
+        for (index, path) in allowed.authorities.iter().enumerate() {
+            match read_certificates(path) {
+                Ok(certificates) => authorities.extend(certificates),
+                Err(reason) => {
+                    let text = format!("cannot read certificates from {}: {reason}", path.display());
+                    problems.push(Problem::new(text).at(format!("/authorities/{index}")));
+                }
+            }
+        }
+        let (directories, programs) = (allowed.directories.clone(), allowed.programs.clone());
+        (Self { targets, directories, authorities, programs }, problems)
+    }
+
+    /// Whether stages may write in this directory.
+    pub(super) fn allows_directory(&self, path: &Path) -> bool {
+        let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
+        // Links could lead out of an allowed directory, so the real path of what exists counts.
+        let existing = path.ancestors().find_map(|part| part.canonicalize().ok());
+        let is_below = |allowed: &PathBuf| {
+            let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
+            let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
+            path.starts_with(allowed) && is_real
+        };
+        is_plain && self.directories.iter().any(is_below)
+    }
+}
+
+/// Finds the program of a command, as the system will.
+fn check_program(command: &[String]) -> Result<(), String> {
+    let program = command.first().ok_or("it has no command")?;
+    let is_executable =
+        |path: &Path| path.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+    let is_there = if program.contains('/') {
+        is_executable(Path::new(program))
+    } else {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        std::env::split_paths(&path).any(|directory| is_executable(&directory.join(program)))
+    };
+    if is_there { Ok(()) } else { Err(format!("`{}` is not an executable file", program.escape_debug())) }
+}

@@ -1,0 +1,132 @@
+//! Publishes events to other pipelines of the server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use disruptor_engine::Event;
+
+use super::api::{RouteStage, Secret};
+use super::deliveries::Deliveries;
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::view::{Passage, PureStage, View};
+use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
+
+/// The most events in a batch.
+const BATCH: usize = 1_024;
+
+/// Chooses the pipeline for each event.
+#[derive(Clone, Debug)]
+struct Router {
+    when: View,
+    /// Returns the value that is looked up in `cases`.
+    by: Option<View>,
+    cases: BTreeMap<String, String>,
+    otherwise: Option<String>,
+}
+
+impl<'a> Kind<'a> for &'a RouteStage {
+    fn name(&self) -> &'static str {
+        "route"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        for (pointer, text, is_map) in [("/when", &self.when, false), ("/by", &self.by, true)] {
+            if let Some(text) = text {
+                check.filter(pointer, text, is_map);
+            }
+        }
+        if self.by.is_some() && self.cases.is_empty() {
+            let help = "add the pipeline for each value, as in `cases: {eu: orders-eu}`";
+            check.error("/by", "`by` needs `cases`", help);
+        } else if self.by.is_none() && !self.cases.is_empty() {
+            check.error("/cases", "`cases` needs `by`", "add the field that decides, as in `by: .region`");
+        } else if self.cases.is_empty() && self.to.is_none() {
+            check.error("", "the target is missing", "add a pipeline of this server, as in `to: large`");
+        }
+    }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let view = |text: &Option<String>, is_map| {
+            let compiled = PureStage::compile(context.name, text.as_ref()?, is_map);
+            Some(View::new(vec![compiled.expect("the filter was checked")]))
+        };
+        let (when, by) = (view(&self.when, false).unwrap_or_default(), view(&self.by, true));
+        let router = Router { when, by, cases: self.cases.clone(), otherwise: self.to.clone() };
+        let (neighbours, source) = (Arc::clone(&context.environment.neighbours), context.source());
+        Recipe::new(move || {
+            let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
+            Ok(Route { router: router.clone(), deliveries })
+        })
+    }
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        let cases = self.cases.iter().map(|(value, to)| (pointer("cases", value), to.as_str()));
+        self.to.iter().map(|to| ("/to".to_owned(), to.as_str())).chain(cases).collect()
+    }
+}
+
+impl Router {
+    fn choose(&mut self, event: &Event<'_>) -> Result<Option<&str>, Failure> {
+        match self.when.pass(event) {
+            Passage::Passed => {}
+            Passage::Stopped(_) => return Ok(None),
+            Passage::Failed(_, reason) => return Err(Failure::Event(format!("`when`: {reason}"))),
+        }
+        let Some(by) = &mut self.by else { return Ok(self.otherwise.as_deref()) };
+        let found = match by.pass(event) {
+            Passage::Passed => {
+                let value = by.see(*event);
+                // A text is looked up without its quotes.
+                match serde_json::from_slice::<String>(value.payload()) {
+                    Ok(text) => self.cases.get(&text),
+                    Err(_) => str::from_utf8(value.payload()).ok().and_then(|text| self.cases.get(text)),
+                }
+            }
+            Passage::Stopped(_) => None,
+            Passage::Failed(_, reason) => return Err(Failure::Event(format!("`by`: {reason}"))),
+        };
+        Ok(found.or(self.otherwise.as_ref()).map(String::as_str))
+    }
+}
+
+struct Route {
+    router: Router,
+    deliveries: Deliveries,
+}
+
+impl Handler for Route {
+    fn batch(&self) -> usize {
+        BATCH
+    }
+
+    fn is_full(&self) -> bool {
+        self.deliveries.size() >= MAX_BATCH_BYTES
+    }
+
+    fn begin(&mut self) {
+        self.deliveries.clear();
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        if let Some(target) = self.router.choose(event)? {
+            self.deliveries.add(target, event, None);
+        }
+        Ok(Taken::Passed)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        self.deliveries.send()
+    }
+
+    fn must_store(&self) -> bool {
+        self.deliveries.must_store()
+    }
+
+    fn stored(&mut self) {
+        self.deliveries.stored();
+    }
+}
