@@ -10,6 +10,7 @@ use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, 
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
+use crate::blocking::outside_runtime;
 use crate::list::List;
 use crate::{Access, Error, Settings};
 
@@ -26,6 +27,9 @@ const RETURN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_sec
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's connection to the NATS servers, which replicated streams share.
+///
+/// It has a tokio runtime of its own. Its methods block, and may be called on any thread, also inside another
+/// runtime.
 #[derive(Debug)]
 pub struct Cluster {
     settings: Settings,
@@ -65,6 +69,10 @@ impl Cluster {
     /// # Errors
     /// As [`connect`](Self::connect), and [`Error::Refused`] if a file can't be used.
     pub fn connect_with(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
+        outside_runtime(|| Self::start(settings, access))
+    }
+
+    fn start(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
         settings.check()?;
         let (servers, login) = access.options(&settings.servers)?;
         let login = login.name(&settings.node).connection_timeout(PATIENCE);
@@ -117,7 +125,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::Refused`] if the login or a certificate is the cause, and otherwise [`Error::Nats`].
     pub fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
-        self.runtime().block_on(self.connected(action))
+        self.block_on(async || self.connected(action).await)
     }
 
     /// The client would keep a request until it is connected, so one that has failed could still have effect.
@@ -177,6 +185,11 @@ impl Cluster {
 
     pub(crate) fn context(&self) -> &jetstream::Context {
         &self.context
+    }
+
+    /// Runs a future on the connection's runtime, and waits for it.
+    pub(crate) fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
+        outside_runtime(|| self.runtime().block_on(call()))
     }
 
     pub(crate) fn runtime(&self) -> &Handle {

@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Waits until a node has changed the declared pipelines, for at most `limit`. Returns whether one has.
     pub fn wait_for_declarations(&self, limit: Duration) -> bool {
-        self.runtime().block_on(async {
+        self.block_on(async || {
             let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
                 tokio::time::sleep(limit).await;
                 return false;

@@ -6,6 +6,7 @@
 
 mod access;
 mod api;
+mod blocking;
 mod cluster;
 mod declarations;
 mod error;
@@ -17,6 +18,8 @@ mod requests;
 mod settings;
 
 pub use access::{Access, hide_login};
+#[doc(hidden)]
+pub use blocking::{outside_runtime, unblock};
 pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;

@@ -153,7 +153,7 @@ impl Cluster {
     /// Returns [`Error::Nats`] if JetStream doesn't answer, and [`Error::Refused`] or [`Error::NoRoom`] if it
     /// refuses.
     pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
-        self.runtime().block_on(async {
+        self.block_on(async || {
             let stream = list_name(self.settings());
             let Some(Info { created, state, .. }) = self.stream_info(READ, &stream).await? else {
                 return self.add_list().await.map(|()| List::default());
@@ -198,7 +198,7 @@ impl Cluster {
         let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
         let message = PublishMessage::build().payload(payload.into());
         let message = message.expected_last_subject_sequence(slot.revision);
-        self.runtime().block_on(self.write("declare the pipeline", name, message))
+        self.block_on(async || self.write("declare the pipeline", name, message).await)
     }
 
     /// Deletes the pipeline with this id on all nodes, with its log. Another one of that name stays.
@@ -208,7 +208,7 @@ impl Cluster {
     pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
         const ACTION: &str = "delete the pipeline";
         let marker = || PublishMessage::build().header(OPERATION, "DEL");
-        self.runtime().block_on(async {
+        self.block_on(async || {
             self.write(ACTION, &tombstone_key(name, id), marker()).await?;
             loop {
                 let slot = self.slot(name).await?;

@@ -61,7 +61,7 @@ impl Cluster {
     /// # Errors
     /// Returns [`Error::NoRoom`] if it hasn't, and otherwise as [`list`](Self::list).
     pub fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
-        self.runtime().block_on(async {
+        self.block_on(async || {
             let name = log_name(self.settings(), pipeline, id);
             match self.stream_info::<IgnoredAny>("create the log", &name).await? {
                 Some(_) => Ok(()),
@@ -75,7 +75,7 @@ impl Cluster {
     /// # Errors
     /// As [`list`](Self::list).
     pub fn remove_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
-        self.runtime().block_on(self.delete_log(pipeline, id))
+        self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
     /// Gives the list and the logs of these pipelines the replicas and the room that they should have.
@@ -89,7 +89,7 @@ impl Cluster {
         let checks = stream::iter([list].into_iter().chain(logs)).map(|(title, name, bytes)| async move {
             self.check_stream(&name, bytes).await.map(|cause| (cause, title))
         });
-        let found: Vec<_> = self.runtime().block_on(checks.buffered(PARALLEL_REQUESTS).collect());
+        let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
         let mut causes = BTreeMap::<_, Vec<_>>::new();
         for (cause, title) in found.into_iter().flatten() {
             causes.entry(cause).or_default().push(title);

@@ -17,8 +17,8 @@ impl Cluster {
     /// Returns [`Error::Nats`] if the connection is closed for good.
     pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) -> Result<(), Error> {
         let (client, respond) = (self.client().clone(), Arc::new(respond));
-        let subscribed = client.subscribe(self.request_subject(&self.settings().node));
-        let subscribed = self.runtime().block_on(subscribed);
+        let subject = self.request_subject(&self.settings().node);
+        let subscribed = self.block_on(async || client.subscribe(subject).await);
         let mut requests = subscribed.map_err(|error| Error::nats("listen to other nodes", error))?;
         self.runtime().spawn(async move {
             while let Some(request) = requests.next().await {
@@ -44,9 +44,11 @@ impl Cluster {
     /// or after the timeout. The node may have got the request nevertheless.
     pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
-        let sent = self.client().send_request(self.request_subject(node), request);
         // The client's own timeout doesn't cover the wait for room in its queue.
-        let response = self.runtime().block_on(async { tokio::time::timeout(timeout, sent).await });
+        let response = self.block_on(async || {
+            let sent = self.client().send_request(self.request_subject(node), request);
+            tokio::time::timeout(timeout, sent).await
+        });
         match response.map_err(|error| Error::nats("reach another node", error))? {
             Ok(response) => Ok(Some(response.payload.into())),
             Err(error) if error.kind() == RequestErrorKind::NoResponders => Ok(None),

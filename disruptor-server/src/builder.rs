@@ -8,8 +8,7 @@ use disruptor_engine::{Engine, MessageType};
 
 use crate::observe::Engines;
 use crate::pipeline::{Definition, Stage, StageKinds};
-use crate::server::read_config;
-use crate::{ClusterOptions, ClusterSettings, Error, Server, Token};
+use crate::{ClusterOptions, ClusterSettings, Token};
 
 /// The settings of a server: `Server::builder().data("data").start()`.
 #[derive(Clone, Debug)]
@@ -143,29 +142,5 @@ impl Builder {
     /// 30 seconds.
     pub fn stop_within(self, limit: Duration) -> Self {
         Self { stop_within: limit, ..self }
-    }
-
-    /// Checks the configuration without starting a server.
-    ///
-    /// # Errors
-    /// Returns [`Error::Config`] with every mistake, its place and its remedy.
-    pub fn check(&self) -> Result<(), Error> {
-        read_config(self).map(drop)
-    }
-
-    /// Starts the server on threads of its own.
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if a setting is wrong or the system refuses it.
-    pub fn start(self) -> Result<Server, Error> {
-        Server::start(self)
-    }
-
-    /// Runs the server until the process gets SIGINT or SIGTERM. SIGHUP reloads the configuration.
-    ///
-    /// # Errors
-    /// As [`start`](Self::start), and [`Error::Busy`] if the server hasn't stopped in time.
-    pub fn run(self) -> Result<(), Error> {
-        self.start()?.run()
     }
 }

@@ -48,7 +48,7 @@ impl Local {
             first.inputs.insert("stdin".to_owned(), input);
         }
         let first = definitions.first().map(|definition| definition.name.clone());
-        let is_interrupted = watch_signals().map_err(Error::Start)?;
+        let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
         let mut pipelines = Vec::new();
         while !definitions.is_empty() {
             // Pipelines to which others publish come before those. They form no circle, which was checked.

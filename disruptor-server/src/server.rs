@@ -1,20 +1,20 @@
 //! A running server.
 
-use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, io, thread};
+use std::{fmt, thread};
 
+use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_engine::config::ConfigError;
+use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use crate::app::App;
+use crate::builder::Builder;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::observe::{Observer, Watch};
@@ -23,7 +23,7 @@ use crate::pipelines::{Created, Pipelines, Refusal};
 use crate::settings::ADDRESS;
 use crate::traces::Traces;
 use crate::util::log;
-use crate::{Builder, Error, http, tls};
+use crate::{Error, http, tls};
 
 /// The most threads that serve requests, unless the configuration says otherwise. By default they are half as
 /// many as there are processors: journals and stages have threads, too, and answers are late if all of them
@@ -31,12 +31,20 @@ use crate::{Builder, Error, http, tls};
 const THREADS: usize = 8;
 
 /// A running server. Dropping it stops it at once; events that were acknowledged are on the disk.
+///
+/// It has a tokio runtime of its own, so it can be started, stopped and dropped anywhere, also inside another
+/// runtime.
 pub struct Server {
+    address: SocketAddr,
+    /// `None` once the server stops.
+    running: Option<Running>,
+}
+
+struct Running {
     /// Ends first, because it uses the pipelines.
     watch: Watch,
     runtime: Runtime,
     app: Arc<App>,
-    address: SocketAddr,
     connections: JoinHandle<()>,
     builder: Builder,
     /// Sends the last spans when it is dropped.
@@ -49,13 +57,48 @@ impl fmt::Debug for Server {
     }
 }
 
+impl Builder {
+    /// Checks the configuration without starting a server.
+    ///
+    /// # Errors
+    /// Returns [`Error::Config`] with every mistake, its place and its remedy.
+    pub fn check(&self) -> Result<(), Error> {
+        read_config(self).map(drop)
+    }
+
+    /// Starts the server on threads of its own, and blocks until its pipelines are open. It may be called
+    /// inside a tokio runtime.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if a setting is wrong or the system refuses it.
+    pub fn start(self) -> Result<Server, Error> {
+        outside_runtime(|| Server::start(self))
+    }
+
+    /// Does what [`start`](Self::start) does, without blocking the thread.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_async(self) -> Result<Server, Error> {
+        unblock(|| self.start()).await
+    }
+
+    /// Runs the server until the process gets SIGINT or SIGTERM. SIGHUP reloads the configuration.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start), and [`Error::Busy`] if the server hasn't stopped in time.
+    pub fn run(self) -> Result<(), Error> {
+        self.start()?.run()
+    }
+}
+
 impl Server {
     /// Returns the default settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    pub(crate) fn start(mut builder: Builder) -> Result<Self, Error> {
+    fn start(mut builder: Builder) -> Result<Self, Error> {
         // Another server may have been started with a clone of these settings.
         builder.kinds = builder.kinds.apart();
         let (config, kinds) = read_config(&builder)?;
@@ -102,7 +145,12 @@ impl Server {
         let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
         let router = http::routes(Arc::clone(&app));
         let connections = runtime.spawn(http::serve(listener, Arc::clone(&app), router));
-        Ok(Self { watch, runtime, app, address: local, connections, builder, traces })
+        let running = Running { watch, runtime, app, connections, builder, traces };
+        Ok(Self { address: local, running: Some(running) })
+    }
+
+    fn running(&self) -> &Running {
+        self.running.as_ref().expect("only methods that consume the server take it")
     }
 
     /// Returns the address on which the server listens.
@@ -117,15 +165,16 @@ impl Server {
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration has mistakes.
     pub fn reload(&self) -> Result<(), Error> {
-        let (config, kinds) = read_config(&self.builder)?;
+        let Running { app, builder, .. } = self.running();
+        let (config, kinds) = read_config(builder)?;
         if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
             return Err(Error::Open { address: self.address.to_string() });
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let settings = config.server.clone();
-        self.app.pipelines.set_kinds(kinds);
-        create_pipelines(&self.app, config)?;
-        self.app.reload(settings, acceptor);
+        app.pipelines.set_kinds(kinds);
+        create_pipelines(app, config)?;
+        app.reload(settings, acceptor);
         Ok(())
     }
 
@@ -136,13 +185,18 @@ impl Server {
     /// Returns [`Error::Start`] if the system can't watch for signals, and [`Error::Busy`] as
     /// [`stop`](Self::stop).
     pub fn run(self) -> Result<(), Error> {
-        let context = self.runtime.enter();
+        outside_runtime(|| self.run_until_signal())
+    }
+
+    fn run_until_signal(self) -> Result<(), Error> {
+        let Running { runtime, builder, .. } = self.running();
+        let context = runtime.enter();
         let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Start)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(Error::Start)?;
         let mut hang_up = signal(SignalKind::hangup()).map_err(Error::Start)?;
-        notify("READY=1");
+        notify(NotifyState::Ready);
         loop {
-            let is_reload = self.runtime.block_on(async {
+            let is_reload = runtime.block_on(async {
                 tokio::select! {
                     _ = interrupt.recv() => false,
                     _ = terminate.recv() => false,
@@ -157,15 +211,15 @@ impl Server {
                 Err(error) => log(format_args!("kept the old configuration: {error}")),
             }
         }
-        notify("STOPPING=1");
-        self.runtime.spawn(async move {
+        notify(NotifyState::Stopping);
+        runtime.spawn(async move {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
             }
             std::process::exit(130);
         });
-        let limit = self.builder.stop_within;
+        let limit = builder.stop_within;
         drop(context);
         self.stop(limit)
     }
@@ -175,7 +229,31 @@ impl Server {
     ///
     /// # Errors
     /// Returns [`Error::Busy`] if `limit` has passed before. Everything that was acknowledged is on the disk.
-    pub fn stop(self, limit: Duration) -> Result<(), Error> {
+    pub fn stop(mut self, limit: Duration) -> Result<(), Error> {
+        self.running.take().map_or(Ok(()), |running| outside_runtime(|| running.stop(limit)))
+    }
+
+    /// Does what [`stop`](Self::stop) does, without blocking the thread. Use it in an async program, above all
+    /// if a stage waits for one of its tasks. Once the future was polled, the server stops even if it is
+    /// dropped.
+    ///
+    /// # Errors
+    /// As [`stop`](Self::stop).
+    pub async fn stop_async(self, limit: Duration) -> Result<(), Error> {
+        unblock(move || self.stop(limit)).await
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(running) = self.running.take() {
+            outside_runtime(|| drop(running));
+        }
+    }
+}
+
+impl Running {
+    fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
         let Self { watch, runtime, app, connections, traces, .. } = self;
         app.stop();
@@ -197,7 +275,7 @@ impl Server {
 }
 
 /// Reads the configuration, and returns it with what stages can use.
-pub(crate) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
+fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     let mut kinds = builder.kinds.clone();
     let mut config = match &builder.config {
         Some(path) => Config::open(path, &mut kinds)?,
@@ -252,49 +330,16 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Tells systemd how far the server has come, if that has started it.
-fn notify(state: &str) {
-    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
-        // Without systemd there is nothing to do about an error.
-        let _ = send(&socket, state);
-    }
-}
-
-/// Sends a text to a socket as systemd names it: a path, or `@` and a name that has no file.
-fn send(socket: &OsStr, text: &str) -> io::Result<usize> {
-    let datagram = UnixDatagram::unbound()?;
+/// Tells systemd how far the server has come, if that has started it. Nothing can be done about an error.
+fn notify(state: NotifyState<'_>) {
+    // `sd-notify` takes an abstract socket's name for a path.
     #[cfg(target_os = "linux")]
-    if let Some(name) = socket.as_bytes().strip_prefix(b"@") {
+    if let Some(name) = std::env::var("NOTIFY_SOCKET").unwrap_or_default().strip_prefix('@') {
         use std::os::linux::net::SocketAddrExt;
-        let address = std::os::unix::net::SocketAddr::from_abstract_name(name)?;
-        return datagram.send_to_addr(text.as_bytes(), &address);
+        use std::os::unix::net::{SocketAddr, UnixDatagram};
+        let send = |address| UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address);
+        let _ = SocketAddr::from_abstract_name(name).and_then(send);
+        return;
     }
-    datagram.send_to(text.as_bytes(), socket)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn systemd_gets_the_state_under_a_path() {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let path = scratch.path().join("notify");
-        let systemd = UnixDatagram::bind(&path).expect("bound");
-        send(path.as_os_str(), "READY=1").expect("sent");
-        let mut text = [0; 7];
-        systemd.recv(&mut text).expect("received");
-        assert_eq!(&text, b"READY=1");
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn systemd_gets_the_state_under_a_name_without_a_file() {
-        use std::os::linux::net::SocketAddrExt;
-        let name = format!("disruptor-test-{}", std::process::id());
-        let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).expect("a name");
-        let systemd = UnixDatagram::bind_addr(&address).expect("bound");
-        send(OsStr::new(&format!("@{name}")), "READY=1").expect("sent");
-        assert_eq!(systemd.recv(&mut [0; 100]).expect("received"), 7);
-    }
+    let _ = sd_notify::notify(&[state]);
 }

@@ -7,4 +7,5 @@ mod local;
 mod manage;
 mod program;
 mod rings;
+mod systemd;
 mod terminal;

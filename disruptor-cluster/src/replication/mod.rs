@@ -35,11 +35,12 @@ mod voters;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Options, Sequence, Stream};
 use tokio::sync::{mpsc, watch};
 
+use crate::blocking::unblock;
 use crate::{Cluster, Error};
 pub use aside::{move_aside, moved_aside};
 use node::Node;
@@ -244,13 +245,20 @@ impl Replication {
     }
 
     /// Waits until the state satisfies `check`, for at most `limit`. Returns the last state in both cases.
-    pub fn wait(&self, limit: Duration, check: impl FnMut(&Status) -> bool) -> Status {
-        let mut status = self.status.clone();
-        self.cluster.runtime().block_on(async {
+    pub fn wait(&self, limit: Duration, mut check: impl FnMut(&Status) -> bool) -> Status {
+        let (mut changes, start) = (self.status.clone(), Instant::now());
+        loop {
+            let status = changes.borrow_and_update().clone();
+            let left = limit.saturating_sub(start.elapsed());
+            if check(&status) || left.is_zero() {
+                return status;
+            }
+            let changed = self.cluster.block_on(async || tokio::time::timeout(left, changes.changed()).await);
             // A timeout and the end of the thread leave the last state.
-            let _ = tokio::time::timeout(limit, status.wait_for(check)).await;
-        });
-        self.status()
+            if !matches!(changed, Ok(Ok(()))) {
+                return self.status();
+            }
+        }
     }
 
     /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
@@ -279,7 +287,12 @@ impl Replication {
         self.end(Command::Stop(limit), limit)
     }
 
-    /// Does the same for good: the other replicas no longer count this one among the
+    /// Does what [`stop`](Self::stop) does, without blocking the thread.
+    pub async fn stop_async(self, limit: Duration) -> bool {
+        unblock(move || self.stop(limit)).await
+    }
+
+    /// Does what [`stop`](Self::stop) does, for good: the other replicas no longer count this one among the
     /// [voters](Details::voters).
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
@@ -287,11 +300,13 @@ impl Replication {
     }
 
     fn end(self, command: Command, limit: Duration) -> bool {
-        // A thread that has ended needs no command.
-        let _ = self.commands.blocking_send(command);
         let mut status = self.status.clone();
-        let ended = async { while status.changed().await.is_ok() {} };
+        let ended = async {
+            // A thread that has ended needs no command.
+            let _ = self.commands.send(command).await;
+            while status.changed().await.is_ok() {}
+        };
         let limit = limit + Duration::from_secs(1);
-        self.cluster.runtime().block_on(async { tokio::time::timeout(limit, ended).await.is_ok() })
+        self.cluster.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
     }
 }

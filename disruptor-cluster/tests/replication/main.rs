@@ -9,6 +9,7 @@ mod stage;
 use std::time::Duration;
 
 use disruptor_cluster::replication::Consistency;
+use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Outcome};
 use nodes::Node;
 use progress::{LONG, within};
@@ -186,5 +187,35 @@ fn a_request_to_lead_outlasts_a_problem() {
         assert!(second.replication().wait(LONG, |status| status.problem.is_some()).problem.is_some());
         std::fs::remove_file(obstacle).expect("it is removed");
         second.wait_to_lead();
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn nodes_start_are_called_and_stop_inside_a_runtime() {
+    within("nodes start, are called and stop inside a runtime", || {
+        use tokio::runtime::Builder;
+        for builder in [&mut Builder::new_current_thread(), Builder::new_multi_thread().worker_threads(1)] {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let server = Server::start(scratch.path());
+            builder.build().expect("a runtime").block_on(async {
+                let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+                first.wait_to_lead();
+                let mut second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+                first.publish(&["1"]);
+                second.wait_to_have(1);
+                second.replication().promote(LONG).expect("promoted");
+
+                let settings =
+                    Settings { node: "c".to_owned(), servers: vec![server.url()], ..Settings::default() };
+                let cluster = Cluster::connect(settings).expect("connected");
+                cluster.wait_for_connection("test").expect("connected");
+                assert!(cluster.list(None).expect("listed").slots.is_empty());
+                assert_eq!(cluster.request("nobody", Vec::new(), LONG).expect("sent"), None);
+
+                assert!(first.replication.take().expect("it runs").stop(LONG));
+                assert!(second.replication.take().expect("it runs").stop_async(LONG).await);
+            });
+        }
     });
 }

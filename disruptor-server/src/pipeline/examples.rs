@@ -57,7 +57,8 @@ pub fn try_examples(
         let definition = Definition { examples: Vec::new(), retention: None, ..definition.clone() };
         let pipeline = Pipeline::create(&directory.join(index.to_string()), definition, &kinds)?;
         let place = format!("/examples/{index}");
-        let differences = run(&pipeline, example).map_err(|problem| vec![problem.at(place.as_str())])?;
+        let differences = disruptor_cluster::outside_runtime(|| run(&pipeline, example))
+            .map_err(|problem| vec![problem.at(place.as_str())])?;
         let name = example.name.clone().unwrap_or_else(|| format!("example {}", index + 1));
         results.push(ExampleResult { name, place, differences });
     }

@@ -6,3 +6,4 @@ mod client;
 mod agents;
 mod http;
 mod page;
+mod runtime;

@@ -1,0 +1,25 @@
+//! Blocking calls that work on any thread, also on one of the program's own tokio runtime.
+
+use std::panic::resume_unwind;
+use std::thread;
+
+use tokio::runtime::Handle;
+
+/// Calls a function that starts, blocks on or drops a tokio runtime. Tokio panics if that happens inside
+/// another runtime, so there the call moves to a thread of its own, and this one waits for it.
+#[doc(hidden)]
+pub fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
+    if Handle::try_current().is_err() {
+        return call();
+    }
+    thread::scope(|scope| scope.spawn(call).join()).unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// Calls a blocking function on a thread of its own. The future needs no particular executor, and the call
+/// completes even if the future is dropped.
+#[doc(hidden)]
+pub async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    let thread = thread::spawn(move || drop(sender.send(call())));
+    result.await.unwrap_or_else(|_| resume_unwind(thread.join().expect_err("only a panic sends no result")))
+}
