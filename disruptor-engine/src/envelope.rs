@@ -8,14 +8,17 @@
 //! | … | the fields, in this order. A text has a length (2 bytes) and UTF-8, `version` 4 bytes, `due` 8 |
 //! | rest | the payload |
 //!
-//! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian.
+//! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. Beside an id, 16 values
+//! of `version` are no version, but a [`Mark`].
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_journal::{BoxError, Decode};
 use disruptor_runtime::Sequence;
+use twox_hash::XxHash64;
 
 use crate::PublishError;
+use crate::idempotency::{IdempotencyKey, Mark};
 
 const VERSION: u8 = 1;
 
@@ -77,7 +80,8 @@ impl<'a> Message<'a> {
         Self { kind: Some(kind), ..self }
     }
 
-    /// Sets the version of the payload's format.
+    /// Sets the version of the payload's format. In a message with an id, the values from `0xD15A17E0` to
+    /// `0xD15A17EF` are reserved, and count as no version.
     pub fn version(self, version: u32) -> Self {
         Self { version: Some(version), ..self }
     }
@@ -101,6 +105,22 @@ impl<'a> Message<'a> {
     /// JSON without parsing it. The stream doesn't check this.
     pub fn json(self) -> Self {
         Self { is_json: true, ..self }
+    }
+
+    /// Returns a hash of what the publisher has said, without the id and the time. It is never stored.
+    pub(crate) fn digest(&self) -> u64 {
+        let texts = [self.key, self.kind, self.correlation, self.causation];
+        (1..).zip(texts).fold(XxHash64::oneshot(0, self.payload), |digest, (field, text)| {
+            text.map_or(digest, |text| XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes()))
+        })
+    }
+
+    fn mark(&self) -> Option<Mark> {
+        self.id.and(self.version).and_then(Mark::from_version)
+    }
+
+    pub(crate) fn without_mark(self) -> Self {
+        if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
 
     /// Appends the envelope and the payload. `now` is the time of an event that has none, as a stored number.
@@ -283,7 +303,13 @@ impl<'a> Event<'a> {
     /// Returns the event as a message, which you can change and publish again.
     pub fn message(&self) -> Message<'a> {
         let message = Fields(self.stored).message().expect("`decode` has checked it");
-        Message { payload: self.payload, ..message }
+        Message { payload: self.payload, ..message }.without_mark()
+    }
+
+    /// Returns the idempotency key with which the event was published, unless its id is a plain one.
+    pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {
+        let message = Fields(self.stored).message()?;
+        IdempotencyKey::of_stored(message.id?, message.mark()?)
     }
 
     /// Returns the event with another payload. If the event [is JSON](Self::is_json), that must be, too.

@@ -140,6 +140,21 @@ pub enum PublishError {
         /// The longest text that is allowed.
         most: usize,
     },
+    /// The [idempotency key](crate::IdempotencyKey) was used for other events, or for more or fewer.
+    #[error("the idempotency key was used for other events (see event {sequence}): use a new key")]
+    KeyReused {
+        /// The stored event at which the requests differ.
+        sequence: Sequence,
+    },
+    /// The stream knows the [idempotency key](crate::IdempotencyKey), but its first events are too old to
+    /// compare.
+    #[error("the idempotency key was used up to event {last}, and its first events are too old to compare")]
+    KeyExpired {
+        /// The last event with the key.
+        last: Sequence,
+        /// Whether that event ended the last request with the key.
+        is_complete: bool,
+    },
 }
 
 /// Why a [control message](crate::Control) wasn't published.

@@ -12,6 +12,7 @@ use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 
 use crate::consumer::Outcome;
 use crate::envelope::nanos;
+use crate::idempotency::IdempotencyKey;
 use crate::stream::{Slot, State, StreamCore, lock};
 use crate::{CommitError, Message, PublishError};
 
@@ -23,6 +24,8 @@ pub struct Publisher {
     /// The encoded events of the current call, and the end of each.
     stored: Vec<u8>,
     ends: Vec<usize>,
+    /// The digest of each event of the current call, if that has an idempotency key.
+    digests: Vec<u64>,
 }
 
 /// This publisher's access to the current ring.
@@ -46,7 +49,7 @@ impl fmt::Debug for Publisher {
 
 impl Publisher {
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
-        Self { core, ring: None, stored: Vec::new(), ends: Vec::new() }
+        Self { core, ring: None, stored: Vec::new(), ends: Vec::new(), digests: Vec::new() }
     }
 
     /// Publishes an event, and returns its receipt. The event is committed once [`Receipt::wait`] returns. If
@@ -92,6 +95,57 @@ impl Publisher {
         self.publish_all(messages, false)
     }
 
+    /// Publishes the events of a request as [`try_publish_batch`](Self::try_publish_batch) does, but leaves
+    /// out those that an earlier attempt with the same key has stored. The key replaces each message's id and
+    /// version. The stream knows it while its last event is among the last
+    /// [`Options::id_window`](crate::Options::id_window), also after a restart and on a standby.
+    ///
+    /// # Errors
+    /// Returns a [`PublishError`] and publishes nothing: [`PublishError::KeyReused`] if the key was used for
+    /// other events.
+    pub fn try_publish_once<'a>(
+        &mut self,
+        key: IdempotencyKey<'_>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+    ) -> Result<Receipt, PublishError> {
+        let Self { core, ring, stored, ends, digests } = self;
+        stored.clear();
+        ends.clear();
+        digests.clear();
+        digests.extend(messages.clone().map(|message| message.digest()));
+        let (now, max_bytes) = (nanos(SystemTime::now()), core.max_event_bytes());
+        // Held until the events are in the ring, so that only one of two racing requests gets the key.
+        let mut ids = lock(&core.ids);
+        let (known, last_known) = ids.compare(key, digests)?;
+        let mut buffer = String::new();
+        for (index, message) in messages.enumerate().skip(known) {
+            let event = key.of_event(index, digests.len());
+            let (id, version) = (Some(event.id(&mut buffer)), Some(event.mark().to_version()));
+            ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
+        }
+        let (epoch, first) = send(core, ring, stored, ends, false)?;
+        match first {
+            Some(first) => ids.add_to_key(key.of_event(known, 0), first, &digests[known..]),
+            None if known > 0 => ids.set_next(key.of_event(known - 1, known)),
+            None => {}
+        }
+        Ok(Receipt::new(core, epoch, first, ends.len(), last_known))
+    }
+
+    /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, and publishes
+    /// nothing.
+    ///
+    /// # Errors
+    /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
+    pub fn check_key<'a>(
+        &self,
+        key: IdempotencyKey<'_>,
+        messages: impl IntoIterator<Item = Message<'a>>,
+    ) -> Result<(), PublishError> {
+        let digests: Vec<_> = messages.into_iter().map(|message| message.digest()).collect();
+        lock(&self.core.ids).compare(key, &digests).map(drop)
+    }
+
     /// Publishes an event at a later time. It is stored now, survives a restart, and reaches consumers when
     /// it is due.
     ///
@@ -110,59 +164,80 @@ impl Publisher {
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
     ) -> Result<Receipt, PublishError> {
-        let Self { core, ring, stored, ends } = self;
+        let Self { core, ring, stored, ends, .. } = self;
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
         // The lock is taken for the first message with an id, so that no other publisher can add the same id
         // before this event is published.
         let mut ids = None;
-        let mut new_ids: Vec<(&str, usize)> = Vec::new();
+        let mut new_ids: Vec<(&str, usize, u64)> = Vec::new();
         let mut known = None;
-        // Relaxed: the limit guards no other data.
-        let most = core.max_event_bytes.load(Ordering::Relaxed);
-        for message in messages {
+        let max_bytes = core.max_event_bytes();
+        for mut message in messages {
             if let Some(id) = message.id {
                 let found = ids.get_or_insert_with(|| lock(&core.ids)).find(id);
                 known = found.or(known);
-                if found.is_some() || new_ids.iter().any(|(new, _)| *new == id) {
+                if found.is_some() || new_ids.iter().any(|(new, ..)| *new == id) {
                     continue;
                 }
-                new_ids.push((id, ends.len()));
+                new_ids.push((id, ends.len(), message.digest()));
+                message = message.without_mark();
             }
-            let begun = stored.len();
-            message.encode(now, stored)?;
-            let bytes = stored.len() - begun;
-            if bytes > most {
-                return Err(PublishError::TooLarge { bytes, most });
-            }
-            ends.push(stored.len());
+            ends.push(append(&message, now, max_bytes, stored)?);
         }
-        let first = loop {
-            let own = match ring {
-                Some(own) => own,
-                None => ring.insert(OwnRing::join(core)?),
-            };
-            match own.publish(stored, ends, waits) {
-                Ok(first) => break first,
-                Err(TryPublishError::Full) => return Err(PublishError::Full),
-                // The journal has failed, and may be open again by now.
-                Err(TryPublishError::Closed(_)) => *ring = None,
-            }
-        };
-        let epoch = ring.as_ref().expect("it was published to").epoch;
-        let (sequence, is_new) = match first {
-            Some(first) => (first + ends.len() as Sequence - 1, true),
-            // All messages were left out. The receipt is that of the known event, or of the last committed
-            // one.
-            None => (known.unwrap_or_else(|| core.signal.committed() - 1), false),
-        };
+        let (epoch, first) = send(core, ring, stored, ends, waits)?;
         if let (Some(mut ids), Some(first)) = (ids, first) {
-            for (id, index) in new_ids {
-                ids.add(id, first + index as Sequence);
+            for (id, index, digest) in new_ids {
+                ids.add(id, first + index as Sequence, digest);
             }
         }
-        Ok(Receipt { core: Some(Arc::clone(core)), epoch, sequence, is_new })
+        Ok(Receipt::new(core, epoch, first, ends.len(), known))
+    }
+}
+
+impl StreamCore {
+    #[inline]
+    fn max_event_bytes(&self) -> usize {
+        // Relaxed: the limit guards no other data.
+        self.max_event_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// Appends an encoded event, and returns where it ends.
+#[inline]
+fn append(
+    message: &Message<'_>,
+    now: u64,
+    max_bytes: usize,
+    stored: &mut Vec<u8>,
+) -> Result<usize, PublishError> {
+    let begun = stored.len();
+    message.encode(now, stored)?;
+    let bytes = stored.len() - begun;
+    if bytes > max_bytes { Err(PublishError::TooLarge { bytes, most: max_bytes }) } else { Ok(stored.len()) }
+}
+
+/// Copies encoded events into the current ring. Returns its epoch, and the sequence of the first event.
+#[inline]
+fn send(
+    core: &StreamCore,
+    ring: &mut Option<OwnRing>,
+    stored: &[u8],
+    ends: &[usize],
+    waits: bool,
+) -> Result<(usize, Option<Sequence>), PublishError> {
+    loop {
+        let own = match ring {
+            Some(own) => own,
+            None => ring.insert(OwnRing::join(core)?),
+        };
+        match own.publish(stored, ends, waits) {
+            Ok(first) => return Ok((own.epoch, first)),
+            Err(TryPublishError::Full) => return Err(PublishError::Full),
+            // The journal has failed, and may be open again by now.
+            Err(TryPublishError::Closed(_)) => *ring = None,
+        }
     }
 }
 
@@ -252,6 +327,21 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// Returns the receipt of a call that has published `events` from the sequence `first` on. If it has left
+    /// all out, the receipt is that of the `known` event, or of the last committed one.
+    #[inline]
+    fn new(
+        core: &Arc<StreamCore>,
+        epoch: usize,
+        first: Option<Sequence>,
+        events: usize,
+        known: Option<Sequence>,
+    ) -> Self {
+        let last = first.map(|first| first + events as Sequence - 1);
+        let sequence = last.or(known).unwrap_or_else(|| core.signal.committed() - 1);
+        Self { core: Some(Arc::clone(core)), epoch, sequence, is_new: last.is_some() }
+    }
+
     pub(crate) fn in_memory(sequence: Sequence) -> Self {
         Self { core: None, epoch: 0, sequence, is_new: true }
     }

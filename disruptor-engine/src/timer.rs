@@ -110,7 +110,7 @@ impl Timers {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
             pending.set.insert(event.sequence, (due, stored.into()));
-        } else if let Some(fired) = event.id().and_then(fired) {
+        } else if let Some(fired) = event.id().filter(|_| event.idempotency_key().is_none()).and_then(fired) {
             pending.set.remove(&fired);
         }
     }

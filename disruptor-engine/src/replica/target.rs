@@ -63,8 +63,8 @@ impl Replica {
         let mut ids = None;
         for sequence in first..self.next {
             let event = batch.get(sequence).and_then(|stored| Event::decode(sequence, stored));
-            if let Some(id) = event.filter(Event::has_fields).and_then(|event| event.id()) {
-                ids.get_or_insert_with(|| lock(&self.core.ids)).add(id, sequence);
+            if let Some(event) = event.filter(Event::has_fields) {
+                ids.get_or_insert_with(|| lock(&self.core.ids)).add_stored(&event);
             }
         }
         Ok(())

@@ -1,68 +1,321 @@
-//! The ids of recent events. With them, a message that comes twice is published only once.
+//! The ids and idempotency keys of recent events. With them, what is sent twice is published only once.
+//!
+//! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 
-/// The ids of the last `window` events.
+use crate::envelope::{Event, Message};
+use crate::error::PublishError;
+use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
+
+/// A key that is still in use keeps events from before the window, until all keys together have this many
+/// windows of them.
+const MAX_WINDOWS_KEPT: usize = 10;
+
+/// The keys whose last event is among the last `window` events. A plain id is a key with one event.
 #[derive(Debug)]
 pub(crate) struct Ids {
-    known: HashMap<Box<str>, Sequence>,
-    /// The ids in the order in which they were added. That is the order of their sequences, except for events
-    /// that were published at the same time.
-    order: VecDeque<(Sequence, Box<str>)>,
+    keys: HashMap<Arc<str>, Entry>,
+    /// The keys in the order in which they got events, each with its last sequence at that time.
+    order: VecDeque<(Sequence, Arc<str>)>,
+    /// The number of events in all entries.
+    events: usize,
     window: Sequence,
+    /// The sequence and the time of the last stored event with a plain id.
+    last_plain: Option<(Sequence, SystemTime)>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// In the order of their positions, and never empty.
+    events: VecDeque<Known>,
+    origin: Origin,
+}
+
+/// How the first event of an entry was published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    Key,
+    /// With a plain id. Earlier releases stored all idempotency keys that way.
+    Plain,
+    /// With the plain id `KEY/N`, in a batch of `KEY`. That text is still free as a key.
+    PlainInBatch,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    position: Position,
+    sequence: Sequence,
+    digest: u64,
+    next: Next,
+}
+
+impl Entry {
+    fn first(&self) -> &Known {
+        self.events.front().expect("an entry has events")
+    }
+
+    fn last(&self) -> &Known {
+        self.events.back().expect("an entry has events")
+    }
+
+    fn at(&self, position: Position) -> Option<&Known> {
+        self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
+    }
+
+    /// Refuses a new event that can't come after those that the key has.
+    fn check_new(&self, position: Position) -> Result<(), PublishError> {
+        let last = self.last();
+        if position < self.first().position {
+            return Err(PublishError::KeyExpired {
+                last: last.sequence,
+                is_complete: last.next == Next::End,
+            });
+        }
+        let fits = match last.next {
+            Next::Unknown => true,
+            Next::Event => position.0 == last.position.0,
+            Next::Part => position.0 > last.position.0,
+            Next::End => false,
+        };
+        if fits && position > last.position {
+            Ok(())
+        } else {
+            Err(PublishError::KeyReused { sequence: last.sequence })
+        }
+    }
 }
 
 impl Ids {
     pub(crate) fn new(window: Sequence) -> Self {
-        Self { known: HashMap::new(), order: VecDeque::new(), window }
+        Self { keys: HashMap::new(), order: VecDeque::new(), events: 0, window, last_plain: None }
     }
 
     pub(crate) fn window(&self) -> Sequence {
         self.window
     }
 
-    /// Returns the sequence of the event with this id.
+    /// Returns the sequence of the event with this plain id.
     pub(crate) fn find(&self, id: &str) -> Option<Sequence> {
-        self.known.get(id).copied()
+        self.keys.get(id).map(|entry| entry.first().sequence)
     }
 
-    /// Adds an id, and forgets those that are too old.
-    pub(crate) fn add(&mut self, id: &str, sequence: Sequence) {
-        self.known.insert(id.into(), sequence);
-        self.order.push_back((sequence, id.into()));
+    /// Compares events with those that their key has. Returns how many of the first ones are there already,
+    /// and the sequence of the last of these.
+    pub(crate) fn compare(
+        &self,
+        key: IdempotencyKey<'_>,
+        digests: &[u64],
+    ) -> Result<(usize, Option<Sequence>), PublishError> {
+        let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
+        // Earlier releases stored each part under a key of its own.
+        let is_marked = entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == (0, 0));
+        let plain_part = key.part.filter(|_| !is_marked).and_then(|part| {
+            self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
+        });
+        let mut last = None;
+        for (index, digest) in digests.iter().enumerate() {
+            let event = key.of_event(index, digests.len());
+            let known = plain_part.and_then(|part| part.at((0, event.first)));
+            let Some(known) = known.or_else(|| entry?.at(event.position())) else {
+                entry.map_or(Ok(()), |entry| entry.check_new(event.position()))?;
+                return Ok((index, last));
+            };
+            let ends_alike = known.next == event.next || [known.next, event.next].contains(&Next::Unknown);
+            if known.digest != *digest || !ends_alike {
+                return Err(PublishError::KeyReused { sequence: known.sequence });
+            }
+            last = Some(known.sequence);
+        }
+        Ok((digests.len(), last))
+    }
+
+    /// Records what follows an event that was stored before that was known.
+    pub(crate) fn set_next(&mut self, event: IdempotencyKey<'_>) {
+        if let Some(last) = self.keys.get_mut(event.key).and_then(|entry| entry.events.back_mut())
+            && (last.position, last.next) == (event.position(), Next::Unknown)
+        {
+            last.next = event.next;
+        }
+    }
+
+    /// Adds a plain id.
+    pub(crate) fn add(&mut self, id: &str, sequence: Sequence, digest: u64) {
+        self.insert(id, Origin::Plain, [Known { position: (0, 0), sequence, digest, next: Next::Unknown }]);
+    }
+
+    /// Adds events with consecutive sequences to their key.
+    pub(crate) fn add_to_key(&mut self, key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) {
+        let events = digests.iter().enumerate().map(|(index, &digest)| {
+            let event = key.of_event(index, digests.len());
+            Known {
+                position: event.position(),
+                sequence: first + index as Sequence,
+                digest,
+                next: event.next,
+            }
+        });
+        let entry = self.keys.get_mut(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
+        match entry.and_then(|entry| entry.events.back_mut()) {
+            Some(last) if last.position < key.position() => {
+                last.next = if last.position.0 == key.position().0 { Next::Event } else { Next::Part };
+                self.extend(key.key, events);
+            }
+            // The key is new, or was used again after it had expired.
+            _ => self.insert(key.key, Origin::Key, events),
+        }
+    }
+
+    /// Adds an event from the journal or from the leader, if it has an id.
+    pub(crate) fn add_stored(&mut self, event: &Event<'_>) {
+        let message = event.message();
+        let Message { id: Some(id), time: Some(time), .. } = message else { return };
+        let (sequence, digest) = (event.sequence, message.digest());
+        if let Some(key) = event.idempotency_key() {
+            return self.add_to_key(key, sequence, &[digest]);
+        }
+        let known = Known { position: (0, 0), sequence, digest, next: Next::Unknown };
+        let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
+        let mut origin = Origin::Plain;
+        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it counts as both. Only the
+        // time tells: the events of one call share it.
+        if let Some((key, index @ 1..)) = split_number(id, '/')
+            && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
+            && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))
+        {
+            if is_same_call && last.sequence == sequence - 1 {
+                (last.next, origin) = (Next::Event, Origin::PlainInBatch);
+            }
+            self.extend(key, [Known { position: (0, index), ..known }]);
+        }
+        self.insert(id, origin, [known]);
+    }
+
+    fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = Known>) {
+        let events = events.into_iter();
+        let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
+        entry.events.extend(events);
+        let (key, last) = (Arc::<str>::from(key), entry.last().sequence);
+        self.events += entry.events.len();
+        self.events -= self.keys.insert(Arc::clone(&key), entry).map_or(0, |old| old.events.len());
+        self.renew(key, last);
+    }
+
+    fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
+        let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
+        self.events -= entry.events.len();
+        entry.events.extend(events);
+        let last = entry.last().sequence;
+        let room = (MAX_WINDOWS_KEPT * self.window as usize).saturating_sub(self.events).max(1);
+        while entry.events.len() > room && last - entry.first().sequence >= self.window {
+            entry.events.pop_front();
+        }
+        self.events += entry.events.len();
+        self.keys.insert(Arc::clone(&key), entry);
+        self.renew(key, last);
+    }
+
+    /// Notes that a key has got an event, and forgets the keys that are too old.
+    fn renew(&mut self, key: Arc<str>, sequence: Sequence) {
+        self.order.push_back((sequence, key));
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
-            let (oldest, id) = self.order.pop_front().expect("there is one");
-            if self.known.get(&id) == Some(&oldest) {
-                self.known.remove(&id);
+            let (oldest, key) = self.order.pop_front().expect("there is one");
+            if self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest) {
+                self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
         }
     }
 
-    /// Forgets the ids of lost events: those with this sequence or a later one.
+    /// Forgets lost events: those with this sequence or a later one.
     pub(crate) fn forget_from(&mut self, next: Sequence) {
-        self.known.retain(|_, sequence| *sequence < next);
-        self.order.retain(|(sequence, _)| *sequence < next);
+        self.keys.retain(|_, entry| {
+            entry.events.retain(|known| known.sequence < next);
+            !entry.events.is_empty()
+        });
+        self.events = self.keys.values().map(|entry| entry.events.len()).sum();
+        self.order = self.keys.iter().map(|(key, entry)| (entry.last().sequence, Arc::clone(key))).collect();
+        self.order.make_contiguous().sort_unstable();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    const KEY: fn(&'static str) -> IdempotencyKey<'static> = IdempotencyKey::new;
+
+    fn reused<T>(sequence: Sequence) -> Result<T, PublishError> {
+        Err(PublishError::KeyReused { sequence })
+    }
 
     #[test]
     fn ids_are_known_for_the_window_and_lost_ones_are_forgotten() {
         let mut ids = Ids::new(10);
         for (id, sequence) in [("a", 0), ("b", 5), ("c", 9)] {
-            ids.add(id, sequence);
+            ids.add(id, sequence, 0);
         }
         assert_eq!(["a", "b", "c", "d"].map(|id| ids.find(id)), [Some(0), Some(5), Some(9), None]);
-        ids.add("d", 10);
+        ids.add("d", 10, 0);
         assert_eq!(["a", "b", "c", "d"].map(|id| ids.find(id)), [None, Some(5), Some(9), Some(10)]);
         ids.forget_from(9);
         assert_eq!(["b", "c", "d"].map(|id| ids.find(id)), [Some(5), None, None]);
-        ids.add("c", 9);
+        ids.add("c", 9, 0);
         assert_eq!(ids.find("c"), Some(9));
+    }
+
+    #[test]
+    fn a_request_whose_end_was_lost_can_only_be_completed() {
+        let mut ids = Ids::new(10);
+        ids.add_to_key(KEY("a"), 0, &[1, 2, 3]);
+        assert_eq!(ids.compare(KEY("a"), &[1, 2, 3, 4]), reused(2));
+        ids.forget_from(2);
+        assert_eq!(ids.compare(KEY("a"), &[1, 2]), reused(1));
+        assert_eq!(ids.compare(KEY("a"), &[1, 7, 3]), reused(1));
+        assert_eq!(ids.compare(KEY("a"), &[1, 2, 3]), Ok((2, Some(1))));
+        ids.add("b", 11, 0);
+        assert_eq!((ids.find("a"), ids.events), (None, 1), "it still expires");
+    }
+
+    #[test]
+    fn a_long_input_is_compared_beyond_the_window_and_refused_beyond_that() {
+        let mut ids = Ids::new(2);
+        let part = |number| KEY("a").part(number).followed_by(Next::Part);
+        for number in 0..20 {
+            ids.add_to_key(part(number), number.into(), &[number.into()]);
+        }
+        assert_eq!(ids.compare(part(0), &[0]), Ok((1, Some(0))));
+        assert_eq!(ids.compare(part(0), &[7]), reused(0));
+        ids.add_to_key(KEY("a").part(20), 20, &[20]);
+        assert_eq!(ids.compare(part(0), &[0]), Err(PublishError::KeyExpired { last: 20, is_complete: true }));
+        assert_eq!(ids.compare(KEY("a").part(20), &[20]), Ok((1, Some(20))));
+    }
+
+    #[test]
+    fn keys_of_earlier_releases_count() {
+        let mut ids = Ids::new(100);
+        // Each with its time in seconds: a batch, two single events, and a file in two parts.
+        let stored = [("a", 1), ("a/1", 1), ("b", 2), ("b/1", 3), ("c-0", 4), ("c-0/1", 4), ("c-1", 5)];
+        for (sequence, (id, time)) in (0..).zip(stored) {
+            let (time, mut bytes) = (SystemTime::UNIX_EPOCH + Duration::from_secs(time), Vec::new());
+            Message::new(id).id(id).time(time).encode(0, &mut bytes).expect("short");
+            ids.add_stored(&Event::decode(sequence, &bytes).expect("whole"));
+        }
+        let compare = |key, data: &[&str]| {
+            ids.compare(key, &data.iter().map(|data| Message::new(data).digest()).collect::<Vec<_>>())
+        };
+        assert_eq!(compare(KEY("a"), &["a", "a/1"]), Ok((2, Some(1))));
+        assert_eq!(compare(KEY("a"), &["a"]), reused(0));
+        assert_eq!(compare(KEY("a/1"), &["new"]), Ok((0, None)));
+        assert_eq!(compare(KEY("b"), &["b"]), Ok((1, Some(2))));
+        assert_eq!(compare(KEY("b/1"), &["b/1"]), Ok((1, Some(3))));
+        assert_eq!(compare(KEY("b/1"), &["other"]), reused(3));
+        assert_eq!(compare(KEY("c").part(0).followed_by(Next::Part), &["c-0", "c-0/1"]), Ok((2, Some(5))));
+        assert_eq!(compare(KEY("c").part(1), &["c-1", "rest"]), Ok((1, Some(6))));
     }
 }

@@ -133,10 +133,8 @@ fn restore(journal: &Journal, ids: &mut Ids, timers: &Timers) -> Result<(), Erro
         if sequence >= timers.saved() {
             timers.replay(&event, stored.bytes);
         }
-        if let Some(id) = event.id()
-            && sequence >= ids_from
-        {
-            ids.add(id, sequence);
+        if event.has_fields() && sequence >= ids_from {
+            ids.add_stored(&event);
         }
     }
     Ok(())

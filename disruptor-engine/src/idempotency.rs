@@ -1,0 +1,153 @@
+//! Idempotency keys: one key for all events of a request.
+//!
+//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …, or `KEY-3`, `KEY-3/1`, … in part 3. Another key can
+//! spell the same text, so each event also has a [`Mark`], which says how to read its id and what follows it.
+
+use std::fmt::Write;
+
+/// Makes a request of any number of events safe to repeat: see
+/// [`Publisher::try_publish_once`](crate::Publisher::try_publish_once).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct IdempotencyKey<'a> {
+    pub(crate) key: &'a str,
+    pub(crate) part: Option<u32>,
+    /// The index of the first event in its request.
+    pub(crate) first: u32,
+    pub(crate) next: Next,
+}
+
+/// What follows an event under the same [`IdempotencyKey`]. It tells a longer request from the retry of one
+/// that was stored in part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Next {
+    /// The rest of the request hasn't arrived, or can't be read.
+    Unknown = 0,
+    /// Another event of the same request.
+    Event = 1,
+    /// Another [part](IdempotencyKey::part).
+    Part = 2,
+    /// Nothing.
+    End = 3,
+}
+
+/// The place of an event under its key: its part, and its index in that part.
+pub(crate) type Position = (u32, u32);
+
+impl<'a> IdempotencyKey<'a> {
+    /// Creates the key of a request that is published in one call.
+    pub fn new(key: &'a str) -> Self {
+        Self { key, part: None, first: 0, next: Next::End }
+    }
+
+    /// Says that the request is one of several that share the key. They count from 0.
+    pub fn part(self, number: u32) -> Self {
+        Self { part: Some(number), ..self }
+    }
+
+    /// Says that earlier calls have published this many events of the request.
+    pub fn after(self, events: u32) -> Self {
+        Self { first: events, ..self }
+    }
+
+    /// Says what follows the last event of this call. The default is [`Next::End`].
+    pub fn followed_by(self, next: Next) -> Self {
+        Self { next, ..self }
+    }
+
+    /// Returns the key of the event with this index, in a call with `events` events.
+    pub(crate) fn of_event(self, index: usize, events: usize) -> Self {
+        let next = if index + 1 < events { Next::Event } else { self.next };
+        Self { first: self.first.saturating_add(index as u32), next, ..self }
+    }
+
+    pub(crate) fn position(self) -> Position {
+        (self.part.unwrap_or(0), self.first)
+    }
+
+    /// Returns the id of the first event. `buffer` is for ids that aren't just the key.
+    pub(crate) fn id<'b>(self, buffer: &'b mut String) -> &'b str
+    where
+        'a: 'b,
+    {
+        if self.part.is_none() && self.first == 0 {
+            return self.key;
+        }
+        buffer.clear();
+        buffer.push_str(self.key);
+        // Writing to a string can't fail.
+        if let Some(part) = self.part {
+            let _ = write!(buffer, "-{part}");
+        }
+        if self.first > 0 {
+            let _ = write!(buffer, "/{}", self.first);
+        }
+        buffer
+    }
+
+    pub(crate) fn mark(self) -> Mark {
+        let has_part = if self.part.is_some() { HAS_PART } else { 0 };
+        let has_index = if self.first > 0 { HAS_INDEX } else { 0 };
+        Mark(MARKS | has_part | has_index | self.next as u32)
+    }
+
+    /// Reverses [`id`](Self::id) and [`mark`](Self::mark).
+    pub(crate) fn of_stored(id: &'a str, Mark(bits): Mark) -> Option<Self> {
+        let (id, first) = if bits & HAS_INDEX == 0 { (id, 0) } else { split_number(id, '/')? };
+        let (key, part) = if bits & HAS_PART == 0 {
+            (id, None)
+        } else {
+            split_number(id, '-').map(|(key, part)| (key, Some(part)))?
+        };
+        let next = [Next::Unknown, Next::Event, Next::Part, Next::End][bits as usize & 3];
+        Some(Self { key, part, first, next })
+    }
+}
+
+/// Splits off the number behind the last separator.
+pub(crate) fn split_number(id: &str, separator: char) -> Option<(&str, u32)> {
+    let (rest, number) = id.rsplit_once(separator)?;
+    Some((rest, number.parse().ok()?))
+}
+
+/// Four bits about an event with an [`IdempotencyKey`]. They are stored as a reserved value of the envelope's
+/// `version`, since a new field would make the event unreadable for a replica of an earlier release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark(u32);
+
+const MARKS: u32 = 0xD15A_17E0;
+const HAS_PART: u32 = 8;
+const HAS_INDEX: u32 = 4;
+
+impl Mark {
+    pub(crate) fn from_version(version: u32) -> Option<Self> {
+        (version & !0xF == MARKS).then_some(Self(version))
+    }
+
+    pub(crate) fn to_version(self) -> u32 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_id_and_the_mark_give_the_key_back(
+            key in "[a1/-]{1,6}",
+            part in prop::option::of(0..3u32),
+            first in 0..3u32,
+            next in prop::sample::select(&[Next::Unknown, Next::Event, Next::Part, Next::End][..]),
+        ) {
+            let key = IdempotencyKey { key: &key, part, first, next };
+            let mark = Mark::from_version(key.mark().to_version()).expect("a mark");
+            let mut buffer = String::new();
+            prop_assert_eq!(IdempotencyKey::of_stored(key.id(&mut buffer), mark), Some(key));
+        }
+    }
+}
