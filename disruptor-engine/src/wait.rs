@@ -48,3 +48,29 @@ impl WaitStrategy {
         };
     }
 }
+
+/// Converts from and to the type of the REST API, which a build without `config` doesn't have.
+macro_rules! same_as_api {
+    ($($name:ident),*) => {
+        #[cfg(feature = "config")]
+        impl From<disruptor_api::WaitStrategy> for WaitStrategy {
+            fn from(strategy: disruptor_api::WaitStrategy) -> Self {
+                match strategy {
+                    $(disruptor_api::WaitStrategy::$name => Self::$name,)*
+                    _ => Self::default(),
+                }
+            }
+        }
+
+        #[cfg(feature = "config")]
+        impl From<WaitStrategy> for disruptor_api::WaitStrategy {
+            fn from(strategy: WaitStrategy) -> Self {
+                match strategy {
+                    $(WaitStrategy::$name => Self::$name,)*
+                }
+            }
+        }
+    };
+}
+
+same_as_api!(Blocking, LiteBlocking, PhasedBackoff, Sleeping, Yielding, BusySpin);

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_api::Definition;
 use disruptor_engine::{Engine, MessageType};
 
 use crate::observe::Engines;
-use crate::pipeline::{Definition, Stage, StageKinds};
+use crate::pipeline::{Stage, StageKinds};
 use crate::{ClusterOptions, ClusterSettings, Token};
 
 /// The settings of a server: `Server::builder().data("data").start()`.
@@ -65,9 +66,14 @@ impl Builder {
     }
 
     /// Adds a pipeline to those of the configuration. The server creates it if it doesn't exist.
-    pub fn pipeline(mut self, definition: Definition) -> Self {
+    pub fn definition(mut self, definition: Definition) -> Self {
         self.pipelines.push(definition);
         self
+    }
+
+    /// Does what [`definition`](Self::definition) does.
+    pub fn pipeline(self, definition: crate::released::Definition) -> Self {
+        self.definition(definition.into())
     }
 
     /// Adds a token to those of the configuration.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use disruptor_engine::config::{Document, Problem};
+use disruptor_api::{Defaults, Definition, Problem};
+use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::pipeline::{Allowed, Defaults, Definition, Pipeline, StageKinds, check_together};
+use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
 use crate::settings::ServerTable;
 use crate::{ClusterOptions, Error, Settings};
 
@@ -89,7 +90,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let mut add = |name: &str, pointer: &str, value: &Value, has_defaults: bool| {
         leaves(name, pointer, value, &mut |name, pointer, value| {
             let is_written = written.pointer(pointer).is_some();
-            let place = document.locate(Problem::default().at(pointer));
+            let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
             let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
             if is_written || has_defaults && !value.is_null() {
                 let place = place.filter(|_| is_written);
@@ -149,13 +150,13 @@ impl Config {
             if config.pipelines.is_empty() {
                 let help = "add `name = \"orders\"` and its stages, or a list `pipelines`";
                 return Err(document
-                    .locate_all(vec![Problem::new("the file has no pipeline").help(help)])
+                    .place_all(vec![Problem::new("the file has no pipeline").help(help)])
                     .into());
             }
             return Ok(config);
         }
         let definition: Definition = document.get()?;
-        Pipeline::check(&definition, kinds).map_err(|problems| document.locate_all(problems))?;
+        Pipeline::validate(&definition, kinds).map_err(|problems| document.place_all(problems))?;
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
@@ -167,11 +168,11 @@ impl Config {
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        add(kinds.allow(&file.allow).err().unwrap_or_default(), "/allow");
+        add(kinds.permit(&file.allow).err().unwrap_or_default(), "/allow");
         for (index, definition) in file.pipelines.into_iter().enumerate() {
             let definition = definition.with_defaults(&file.defaults);
             let place = format!("/pipelines/{index}");
-            add(Pipeline::check(&definition, kinds).err().unwrap_or_default(), &place);
+            add(Pipeline::validate(&definition, kinds).err().unwrap_or_default(), &place);
             if config.pipelines.iter().any(|other| other.name == definition.name) {
                 let text = format!("there are two pipelines called `{}`", definition.name);
                 add(vec![Problem::new(text).at("/name").help("give one of them another name")], &place);
@@ -181,7 +182,7 @@ impl Config {
         for (index, problem) in check_together(&config.pipelines) {
             add(vec![problem], &format!("/pipelines/{index}"));
         }
-        if problems.is_empty() { Ok(config) } else { Err(document.locate_all(problems).into()) }
+        if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
     }
 }
 

@@ -64,6 +64,12 @@ pub enum Error {
     Busy(String),
 }
 
+impl From<Vec<disruptor_api::Problem>> for Error {
+    fn from(problems: Vec<disruptor_api::Problem>) -> Self {
+        Self::Config(problems.into())
+    }
+}
+
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
         Self::Config(error)

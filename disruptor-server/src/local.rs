@@ -5,15 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use disruptor_engine::Retention;
-use disruptor_engine::config::{ConfigError, Keep};
+use disruptor_api::{Definition, InputDefinition, InputState, Retention, StdinInput};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Error;
 use crate::config::Config;
-use crate::pipeline::{
-    Definition, ExampleResult, InputDefinition, InputState, Pipeline, StageKinds, StdinInput, try_examples,
-};
+use crate::pipeline::{ExampleResult, Pipeline, StageKinds, run_examples};
 
 /// The size from which old events are removed, unless the definition says otherwise. Those that stages still
 /// need are kept.
@@ -58,12 +55,12 @@ impl Local {
             };
             let next = definitions.iter().position(is_ready).unwrap_or(0);
             let mut definition = definitions.remove(next);
-            definition.retention.get_or_insert(Keep(Retention::Size(KEPT)));
+            definition.retention.get_or_insert(Retention::Size(KEPT));
             let place = data.join(&definition.name);
-            let created = Pipeline::create(&place, definition, &kinds);
-            pipelines.push(created.map_err(|problems| Error::Config(ConfigError { problems }))?);
+            let created = Pipeline::new(&place, definition, &kinds);
+            pipelines.push(created?);
         }
-        pipelines.sort_by_key(|pipeline| Some(&pipeline.definition().name) != first.as_ref());
+        pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first.as_ref());
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
     }
 
@@ -84,9 +81,9 @@ impl Local {
     pub fn has_ended(&mut self) -> bool {
         let (mut is_quiet, mut events) = (true, 0);
         for pipeline in &self.pipelines {
-            let status = pipeline.status();
+            let status = pipeline.report();
             let has_ended = |state| matches!(state, InputState::Ended | InputState::Failed);
-            is_quiet &= status.inputs.iter().all(|input| has_ended(input.state));
+            is_quiet &= status.inputs.iter().all(|input| has_ended(input.state()));
             is_quiet &= status.stages.iter().all(|stage| stage.lag == 0);
             events += status.events;
         }
@@ -131,8 +128,8 @@ pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<Exampl
     let config = Config::open_any(file, &mut kinds)?;
     let mut results = Vec::new();
     for definition in &config.pipelines {
-        let tried = try_examples(definition, &kinds, &directory.join(&definition.name));
-        let tried = tried.map_err(|problems| Error::Config(ConfigError { problems }))?;
+        let tried = run_examples(definition, &kinds, &directory.join(&definition.name));
+        let tried = tried?;
         results.push((definition.name.clone(), tried));
     }
     Ok(results)

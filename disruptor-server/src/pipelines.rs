@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Message, Options, PublishError, Publisher, Receipt, Stream};
 
 use crate::letters::Settled;
-use crate::pipeline::{Definition, Pipeline, Problem, STREAM, StageKinds, read_definition, remove_directory};
+use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
 use crate::util::{lock, log};
 
 /// The longest time that a request waits for a full ring, before it is asked to come again.
@@ -180,7 +181,7 @@ impl Pipelines {
                 failed.insert(name, vec![needs_cluster()]);
                 continue;
             }
-            match Pipeline::open(&entry.path(), &kinds) {
+            match Pipeline::reopen(&entry.path(), &kinds) {
                 Ok(pipeline) => drop(open.insert(name, Arc::new(Hosted::new(pipeline)))),
                 Err(problems) => drop(failed.insert(name, problems)),
             }
@@ -233,12 +234,12 @@ impl Pipelines {
         }
         let _one_at_a_time = self.lock_changes();
         if let Some(known) = self.get(&definition.name) {
-            let is_same = *known.pipeline.definition() == definition;
+            let is_same = *known.pipeline.spec() == definition;
             return Ok(if is_same { Created::Known(known) } else { Created::Other(known) });
         }
         // The check comes first: it also refuses names that lead out of the directory.
         let (kinds, name) = (self.kinds(), definition.name.clone());
-        Pipeline::check(&definition, &kinds)?;
+        Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&name);
         // Opened as a local pipeline, a replica would take events that the others never get.
         if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has(&name)) {
@@ -247,7 +248,7 @@ impl Pipelines {
         }
         if self.failure(&name).is_none() || !Pipeline::exists(&directory) {
             let is_new = !directory.exists();
-            let created = Pipeline::create(&directory, definition, &kinds);
+            let created = Pipeline::new(&directory, definition, &kinds);
             if created.is_err() && is_new {
                 // It has no events, and the first error says more than this one would.
                 let _ = remove_directory(&directory);
@@ -255,8 +256,8 @@ impl Pipelines {
             return Ok(Created::New(self.add(created?)));
         }
         // It exists with its own definition, and couldn't be opened before.
-        let known = self.add(Pipeline::open(&directory, &kinds)?);
-        let is_same = *known.pipeline.definition() == definition;
+        let known = self.add(Pipeline::reopen(&directory, &kinds)?);
+        let is_same = *known.pipeline.spec() == definition;
         Ok(if is_same { Created::Known(known) } else { Created::Other(known) })
     }
 
@@ -267,7 +268,7 @@ impl Pipelines {
         }
         let _one_at_a_time = self.lock_changes();
         let known = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
-        let old = known.pipeline.definition().clone();
+        let old = known.pipeline.spec().clone();
         if old.is_replicated() {
             let text = "a pipeline with copies can't become one without";
             let help = "keep its `consistency`, or publish the events to a pipeline with another name";
@@ -276,7 +277,7 @@ impl Pipelines {
         if old == definition {
             return Ok(known);
         }
-        Pipeline::check(&definition, &self.kinds())?;
+        Pipeline::validate(&definition, &self.kinds())?;
         self.close_local(known, limit)?;
         self.reopen_local(&definition).map_err(|problems| {
             // Clients get the reason if this fails, too.
@@ -295,7 +296,7 @@ impl Pipelines {
             return Err(Refusal::Later(Problem::new(text).help(help)));
         }
         // Requests get this reason, and come again.
-        let name = &known.pipeline.definition().name;
+        let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         lock(&known.publishers).clear();
@@ -308,7 +309,7 @@ impl Pipelines {
     pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
         let (directory, deadline) = (self.directory.join(&definition.name), Instant::now() + REOPEN);
         loop {
-            match Pipeline::create(&directory, definition.clone(), &self.kinds()) {
+            match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
                 // The journal is closed on a thread of its own.
                 Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
@@ -322,7 +323,7 @@ impl Pipelines {
 
     fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
         let hosted = Arc::new(Hosted::new(pipeline));
-        let name = hosted.pipeline.definition().name.clone();
+        let name = hosted.pipeline.spec().name.clone();
         lock(&self.failed).remove(&name);
         self.open.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&hosted));
         hosted
@@ -339,7 +340,7 @@ impl Pipelines {
         match removed {
             Some(hosted) => {
                 lock(&hosted.publishers).clear();
-                hosted.pipeline.delete().map_err(Refusal::Failed)?;
+                hosted.pipeline.remove().map_err(Refusal::Failed)?;
             }
             // Only names from the directory are here, so this leads nowhere else.
             None if self.failure(name).is_some() => self.remove(name)?,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use disruptor_api::Definition;
 use disruptor_cluster::{outside_runtime, unblock};
-use disruptor_engine::config::ConfigError;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
@@ -18,7 +18,7 @@ use crate::builder::Builder;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::observe::{Observer, Watch};
-use crate::pipeline::{Definition, StageKinds};
+use crate::pipeline::StageKinds;
 use crate::pipelines::{Created, Pipelines, Refusal};
 use crate::settings::ADDRESS;
 use crate::traces::Traces;
@@ -301,7 +301,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             continue;
         }
         // A name alone fits every definition.
-        let is_bare = definition == Definition { name: name.clone(), ..Definition::default() };
+        let is_bare = definition == Definition::new(&name);
         if is_bare && app.pipelines.get(&name).is_some() {
             continue;
         }
@@ -315,7 +315,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             }
             // It exists and can't be opened, perhaps because the disk is full. The others still work.
             Err(_) if app.pipelines.failure(&name).is_some() => {}
-            Err(refusal) => return Err(Error::Config(ConfigError { problems: refusal.problems() })),
+            Err(refusal) => return Err(refusal.problems().into()),
         }
     }
     for (name, problems) in app.pipelines.failures() {

@@ -5,7 +5,7 @@ mod cluster;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use disruptor_engine::config::{ByteSize, TimeSpan};
+use disruptor_api::{ByteSize, TimeSpan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use disruptor_api as api;
 use serde::de::DeserializeOwned;
 
 use super::node::{Node, Value};
@@ -84,18 +85,26 @@ impl Document {
     /// # Errors
     /// Returns a [`ConfigError`] with every mistake.
     pub fn get<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
+        Ok(self.read()?)
+    }
+
+    /// Does what [`get`](Self::get) does, and gives each problem a code.
+    ///
+    /// # Errors
+    /// Returns every problem.
+    pub fn read<T: DeserializeOwned>(&self) -> Result<T, Vec<api::Problem>> {
         let source = read::Source { text: &self.text, is_yaml: self.format == Format::Yaml };
         read::read(&self.root, source).map_err(|faults| {
             let problem = |mut fault: read::Fault| {
                 let range = fault.take_range();
-                let mut problem = self.locate(fault.into_problem(self.absent));
+                let mut problem = self.place(fault.into_problem(self.absent));
                 if let Some(range) = range {
                     let (line, column) = place(&self.text, range.start);
                     (problem.line, problem.column) = (Some(line), Some(column));
                 }
                 problem
             };
-            ConfigError { problems: faults.into_iter().map(problem).collect() }
+            faults.into_iter().map(problem).collect()
         })
     }
 
@@ -103,6 +112,16 @@ impl Document {
     /// found only after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
+        self.place(problem.into()).into()
+    }
+
+    /// Does what [`locate`](Self::locate) does, for problems with codes.
+    #[must_use]
+    pub fn place_all(&self, problems: Vec<api::Problem>) -> Vec<api::Problem> {
+        problems.into_iter().map(|problem| self.place(problem)).collect()
+    }
+
+    fn place(&self, problem: api::Problem) -> api::Problem {
         let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
         let node = found.node;
         let at = match (&node.value, problem.offset) {
@@ -113,7 +132,12 @@ impl Document {
             _ => node.range.start,
         };
         let (line, column) = place(&self.text, at);
-        Problem { file: file(&self.name), line: Some(line), column: Some(column), ..problem }
+        api::build!(api::Problem {
+            file: file(&self.name).map(Box::from),
+            line: Some(line),
+            column: Some(column),
+            ..problem
+        })
     }
 
     /// Does what [`locate`](Self::locate) does, for several problems.

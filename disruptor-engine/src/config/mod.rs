@@ -26,23 +26,24 @@
 //! | `node` | the tree, in which every key and value has its place |
 //! | `read` | reads any `T: Deserialize` from the tree |
 //! | `document` | connects these |
-//! | `units` | durations, sizes and lists of cores |
+//! | `keep` | retention; the other units are in `disruptor-api` |
 //! | `engine` | the configuration of an [`Engine`](crate::Engine) |
 
 mod document;
 mod engine;
 mod format;
+mod keep;
 mod node;
 mod problem;
 mod read;
 mod text;
-mod units;
 
+pub use disruptor_api::{ByteSize, CoreList, Cores, TimeSpan};
 pub use document::Document;
 pub use engine::{AgentConfig, AlertConfig, EngineConfig, StreamConfig};
 pub use format::Format;
+pub use keep::Keep;
 pub use problem::{ConfigError, Problem};
-pub use units::{ByteSize, CoreList, Cores, Keep, TimeSpan};
 
 /// Returns the candidate that the user most likely meant, if one is close enough.
 #[must_use]

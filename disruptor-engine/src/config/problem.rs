@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use disruptor_api as api;
 use serde::{Deserialize, Serialize};
 
 /// A mistake in a text, with its place and its remedy. It prints as `FILE:LINE:COLUMN: text`, with the help
-/// on the next line.
+/// on the next line. [`disruptor_api::Problem`] is the same with a code.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {
@@ -69,20 +70,22 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(file) = &self.file {
-            write!(f, "{file}:")?;
-        }
-        match (self.line, &self.pointer) {
-            (Some(line), _) => write!(f, "{line}:{}: ", self.column.unwrap_or(1))?,
-            (None, Some(pointer)) if !pointer.is_empty() => write!(f, "{pointer}: ")?,
-            _ if self.file.is_some() => f.write_str(" ")?,
-            _ => {}
-        }
-        f.write_str(&self.text)?;
-        if let Some(help) = &self.help {
-            write!(f, "\nhelp: {help}")?;
-        }
-        Ok(())
+        api::Problem::from(self.clone()).fmt(f)
+    }
+}
+
+impl From<api::Problem> for Problem {
+    fn from(problem: api::Problem) -> Self {
+        let api::Problem { text, help, file, line, column, pointer, offset, .. } = problem;
+        Self { text, help, file: file.map(String::from), line, column, pointer, offset }
+    }
+}
+
+impl From<Problem> for api::Problem {
+    fn from(problem: Problem) -> Self {
+        let Problem { text, help, file, line, column, pointer, offset } = problem;
+        let file = file.map(Box::from);
+        api::build!(api::Problem { help, file, line, column, pointer, offset, ..api::Problem::new(text) })
     }
 }
 
@@ -95,9 +98,23 @@ pub struct ConfigError {
     pub problems: Vec<Problem>,
 }
 
+impl ConfigError {
+    /// Returns the problems of [`Document::parse`](super::Document::parse) with their code.
+    #[must_use]
+    pub fn into_syntax_problems(self) -> Vec<api::Problem> {
+        self.problems.into_iter().map(|problem| api::Problem::from(problem).code(api::Code::Syntax)).collect()
+    }
+}
+
 impl From<Problem> for ConfigError {
     fn from(problem: Problem) -> Self {
         Self { problems: vec![problem] }
+    }
+}
+
+impl From<Vec<api::Problem>> for ConfigError {
+    fn from(problems: Vec<api::Problem>) -> Self {
+        Self { problems: problems.into_iter().map(Problem::from).collect() }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
+use disruptor_api::{Code, Problem, build};
 use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, Expected, IntoDeserializer,
@@ -11,7 +12,7 @@ use serde::de::{
 use serde::forward_to_deserialize_any;
 
 use super::node::{Entry, Node, Value, segment};
-use super::{Problem, closest, list};
+use super::{closest, list};
 
 /// The number of mistakes after which reading stops.
 const MOST_FAULTS: usize = 100;
@@ -52,6 +53,7 @@ pub(super) struct Fault(Box<Mistake>);
 
 #[derive(Debug)]
 struct Mistake {
+    code: Code,
     text: String,
     help: Option<String>,
     pointer: String,
@@ -62,7 +64,8 @@ struct Mistake {
 
 impl Fault {
     fn new(text: String, help: Option<String>) -> Self {
-        Self(Box::new(Mistake { text, help, pointer: String::new(), range: None, unknown_key: None }))
+        let code = Code::InvalidValue;
+        Self(Box::new(Mistake { code, text, help, pointer: String::new(), range: None, unknown_key: None }))
     }
 
     /// Adds the key or index of the part in which the mistake is.
@@ -84,7 +87,7 @@ impl Fault {
 
     /// `absent` has keys that don't exist on purpose, with the reasons.
     pub(super) fn into_problem(self, absent: &[(&str, &str)]) -> Problem {
-        let Mistake { text, help, pointer, unknown_key, .. } = *self.0;
+        let Mistake { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
             None => help,
             Some((key, known)) => absent
@@ -95,7 +98,7 @@ impl Fault {
                 .map(|(_, reason)| (*reason).to_owned())
                 .or_else(|| suggest(key, known)),
         };
-        Problem { text, help, pointer: Some(pointer), ..Problem::default() }
+        build!(Problem { code, text, help, pointer: Some(pointer) })
     }
 }
 
@@ -152,12 +155,14 @@ impl Error for Fault {
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
         let mut fault = Self::new(format!("there is no key `{field}`"), None);
-        fault.0.unknown_key = Some((field.to_owned(), expected));
+        (fault.0.code, fault.0.unknown_key) = (Code::UnknownKey, Some((field.to_owned(), expected)));
         fault
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new(format!("the key `{field}` is missing"), None)
+        let mut fault = Self::new(format!("the key `{field}` is missing"), None);
+        fault.0.code = Code::MissingKey;
+        fault
     }
 
     fn duplicate_field(field: &'static str) -> Self {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use disruptor_api::Definition;
 use disruptor_cluster::replication::Host;
 use disruptor_engine::Stream;
 
 use super::describe;
-use crate::pipeline::Definition;
 use crate::pipelines::Pipelines;
 use crate::util::log;
 

@@ -23,11 +23,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Error;
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::replication::{self, Details, Replication, Role, Status};
 
-use crate::pipeline::{Definition, Problem};
 use crate::pipelines::{Created, Hosted, Pipelines, Refusal, Replicated, is_replica, moved_aside_from};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_cluster::replication::{self, Replication, Role};
 use disruptor_cluster::{List, Listing, Slot};
-use disruptor_engine::config::Document;
+use disruptor_engine::config::{ConfigError, Document};
 
 use super::disk::{Record, is_local};
 use super::host::Program;
 use super::step::{Facts, Step};
 use super::{Cluster, POLL, Replica, describe};
-use crate::pipeline::{Consistency, Definition, Problem};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
@@ -200,8 +200,7 @@ impl Cluster {
         alive: Arc<()>,
     ) -> Result<Replication, Vec<Problem>> {
         let document = Document::parse("", listing.definition.as_bytes());
-        let definition: Definition =
-            document.and_then(|document| document.get()).map_err(|error| error.problems)?;
+        let definition: Definition = document.map_err(ConfigError::into_syntax_problems)?.read()?;
         if definition.name != name {
             let text =
                 format!("the list in NATS has the definition of `{}` under this name", definition.name);

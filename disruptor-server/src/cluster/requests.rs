@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{Definition, Problem};
 use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::{Details, REPLICATE, Role, Status};
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::disk::{Record, unmark};
 use super::{Cluster, POLL, describe};
-use crate::pipeline::{Definition, Pipeline, Problem};
+use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted, Refusal};
 use crate::util::lock;
 
@@ -32,7 +33,7 @@ impl Cluster {
     /// Creates a pipeline on all servers.
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
-        Pipeline::check(definition, &self.pipelines.kinds())?;
+        Pipeline::validate(definition, &self.pipelines.kinds())?;
         // Before the lock, so that requests don't wait for NATS one after another.
         self.nats.wait_for_connection("create the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
@@ -92,7 +93,7 @@ impl Cluster {
     /// their present event.
     pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         let (name, text) = (&definition.name, stored(definition)?);
-        Pipeline::check(definition, &self.pipelines.kinds())?;
+        Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.nats.wait_for_connection("change the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
@@ -124,7 +125,7 @@ impl Cluster {
         }
         self.ensure_unused(name, &slot)?;
         let local = self.pipelines.get(name).ok_or_else(Refusal::deleted_meanwhile)?;
-        let (old, mut listing) = (local.pipeline.definition().clone(), Listing::new(text));
+        let (old, mut listing) = (local.pipeline.spec().clone(), Listing::new(text));
         listing.has_events = local.pipeline.stream().committed() > 0;
         let give_up = |refusal| {
             lock(&self.state).unused_logs.insert((name.to_owned(), listing.id));

@@ -6,11 +6,11 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use disruptor_api::{Definition, PipelineDetails, Problem};
 
-use super::manage::{PipelineDetails, blocking, read_definition};
+use super::manage::{blocking, details, read_definition};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared, find};
-use crate::pipeline::{Definition, Problem};
 
 /// The longest time for which a request waits for the present events of stages.
 const STOP: Duration = Duration::from_secs(5);
@@ -53,5 +53,5 @@ pub(super) async fn change(
         ]));
     }
     let hosted = blocking(move || app.pipelines.change(definition, STOP)).await??;
-    Ok(json(StatusCode::OK, &PipelineDetails::of(&hosted)?))
+    Ok(json(StatusCode::OK, &details(&hosted)?))
 }

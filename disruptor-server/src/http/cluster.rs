@@ -7,10 +7,11 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use disruptor_api::{
+    ClusterDetails, Code, MemberDetails, MemberState, Replica, ReplicaRole, ReplicatedPipeline, Seed, build,
+};
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
@@ -24,177 +25,78 @@ const HANDOVER: Duration = Duration::from_secs(15);
 /// The longest time for which a request waits for a server that is to be joined.
 const JOIN: Duration = Duration::from_secs(5);
 
-/// A cluster, as one of its servers sees it.
-#[derive(Debug, Serialize, ToSchema)]
-struct ClusterDetails {
-    /// The name of the server that answers.
-    node: String,
-    members: Vec<MemberDetails>,
-    pipelines: Vec<CopyDetails>,
-    /// Why the server can't reach a part of the cluster now.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    problems: Vec<String>,
-    /// What works, but is less safe than it should be.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-/// A server of the cluster.
-#[derive(Debug, Serialize, ToSchema)]
-struct MemberDetails {
-    name: String,
-    /// The address of its gossip.
-    address: String,
-    /// The address at which clients reach it.
-    url: Option<String>,
-    state: MemberState,
-    /// For how many seconds it has had that state.
-    since: u64,
-    version: String,
-    /// The names of the pipelines that it leads.
-    leads: Vec<String>,
-    /// The number of pipelines of which it has a copy.
-    copies: usize,
-    /// The number of events that its copies are behind, together.
-    lag: u64,
-}
-
-/// Whether a server lives.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum MemberState {
-    Alive,
-    /// It didn't answer, and has some time to do so.
-    Suspected,
-    Down,
-    /// It was stopped.
-    Left,
-}
-
-impl From<membership::State> for MemberState {
-    fn from(state: membership::State) -> Self {
-        match state {
-            membership::State::Alive => Self::Alive,
-            membership::State::Suspected => Self::Suspected,
-            membership::State::Down => Self::Down,
-            membership::State::Left => Self::Left,
-        }
+fn member_state(state: membership::State) -> MemberState {
+    match state {
+        membership::State::Alive => MemberState::Alive,
+        membership::State::Suspected => MemberState::Suspected,
+        membership::State::Down => MemberState::Down,
+        membership::State::Left => MemberState::Left,
     }
 }
 
-/// A replicated pipeline, as the server that answers sees it.
-#[derive(Debug, Serialize, ToSchema)]
-struct CopyDetails {
-    name: String,
-    /// The name of the server that leads it.
-    leader: Option<String>,
-    /// The address at which clients reach that server.
-    url: Option<String>,
-    /// It rises with each leader, and when a leader has to send events again.
-    epoch: u64,
-    /// What the server that answers does.
-    role: CopyRole,
-    /// The sequence after the last event that has a copy.
-    next: i64,
-    /// The number of events that the copy of the server that answers is behind.
-    lag: u64,
-    /// All copies, as their servers told by gossip some time ago.
-    copies: Vec<OtherCopy>,
-    /// The servers of which a majority must have an event before `quorum` acknowledges it.
-    voters: Vec<String>,
-    /// Why it takes no events.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<String>,
-    /// What is wrong although it takes events.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
-}
-
-/// A copy of a pipeline on one of the servers.
-#[derive(Debug, Serialize, ToSchema)]
-struct OtherCopy {
-    /// The name of the server.
-    node: String,
-    role: CopyRole,
-    /// The number of events that it is behind.
-    lag: u64,
-    /// Whether the server lives.
-    state: MemberState,
-}
-
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum CopyRole {
-    Leader,
-    Standby,
-}
-
-impl ClusterDetails {
-    fn of(cluster: &Cluster) -> Self {
-        let members = cluster.membership.members();
-        let problems = cluster.membership.problem().map(|problem| problem.to_string());
-        let copies = |name: &str| {
-            let copy = |member: &membership::Member| {
-                let pipeline = member.pipeline(name)?;
-                Some(OtherCopy {
-                    node: member.name.clone(),
-                    role: match pipeline.role {
-                        membership::Role::Leader => CopyRole::Leader,
-                        membership::Role::Standby => CopyRole::Standby,
-                    },
-                    lag: pipeline.lag,
-                    state: member.state.into(),
-                })
-            };
-            members.iter().filter_map(copy).collect()
+fn details(cluster: &Cluster) -> ClusterDetails {
+    let members = cluster.membership.members();
+    let problems = cluster.membership.problem().map(|problem| problem.to_string());
+    let copies = |name: &str| {
+        let copy = |member: &membership::Member| {
+            let pipeline = member.pipeline(name)?;
+            Some(build!(Replica {
+                node: member.name.clone(),
+                role: match pipeline.role {
+                    membership::Role::Leader => ReplicaRole::Leader,
+                    membership::Role::Standby => ReplicaRole::Standby,
+                },
+                lag: pipeline.lag,
+                state: member_state(member.state),
+            }))
         };
-        let copy = |(name, status): (String, disruptor_cluster::replication::Status)| {
-            let details = cluster.details(&name);
-            CopyDetails {
-                copies: copies(&name),
-                name,
-                leader: status.leader,
-                url: status.url,
-                epoch: status.epoch,
-                role: if status.role == Role::Leader { CopyRole::Leader } else { CopyRole::Standby },
-                next: status.next,
-                lag: status.lag,
-                voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
-                problem: status.problem,
-                warning: details.and_then(|details| details.warning),
-            }
-        };
-        Self {
-            node: cluster.node().to_owned(),
-            members: members.iter().map(MemberDetails::of).collect(),
-            pipelines: cluster.statuses().into_iter().map(copy).collect(),
-            problems: problems.into_iter().chain(cluster.problem()).collect(),
-            warnings: cluster.warnings(),
-        }
-    }
+        members.iter().filter_map(copy).collect()
+    };
+    let copy = |(name, status): (String, disruptor_cluster::replication::Status)| {
+        let details = cluster.details(&name);
+        build!(ReplicatedPipeline {
+            copies: copies(&name),
+            name,
+            leader: status.leader,
+            url: status.url,
+            epoch: status.epoch,
+            role: if status.role == Role::Leader { ReplicaRole::Leader } else { ReplicaRole::Standby },
+            next: status.next,
+            lag: status.lag,
+            voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
+            problem: status.problem,
+            warning: details.and_then(|details| details.warning),
+        })
+    };
+    build!(ClusterDetails {
+        node: cluster.node().to_owned(),
+        members: members.iter().map(member).collect(),
+        pipelines: cluster.statuses().into_iter().map(copy).collect(),
+        problems: problems.into_iter().chain(cluster.problem()).collect(),
+        warnings: cluster.warnings(),
+    })
 }
 
-impl MemberDetails {
-    fn of(member: &membership::Member) -> Self {
-        let leads = member.pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
-        let since = SystemTime::now().duration_since(member.since).unwrap_or_default();
-        Self {
-            name: member.name.clone(),
-            address: member.address.to_string(),
-            url: member.http.clone(),
-            state: member.state.into(),
-            since: since.as_secs(),
-            version: member.version.clone(),
-            leads: leads.map(|pipeline| pipeline.name.clone()).collect(),
-            copies: member.pipelines().len(),
-            lag: member.pipelines().map(|pipeline| pipeline.lag).sum(),
-        }
-    }
+fn member(member: &membership::Member) -> MemberDetails {
+    let leads = member.pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
+    let since = SystemTime::now().duration_since(member.since).unwrap_or_default();
+    build!(MemberDetails {
+        name: member.name.clone(),
+        address: member.address.to_string(),
+        url: member.http.clone(),
+        state: member_state(member.state),
+        since: since.as_secs(),
+        version: member.version.clone(),
+        leads: leads.map(|pipeline| pipeline.name.clone()).collect(),
+        copies: member.pipelines().len(),
+        lag: member.pipelines().map(|pipeline| pipeline.lag).sum(),
+    })
 }
 
 fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
     app.cluster.clone().ok_or_else(|| {
         Failure::new(StatusCode::NOT_FOUND, "this server belongs to no cluster")
+            .code(Code::NoCluster)
             .help("start it with `disruptor serve --cluster`")
     })
 }
@@ -210,7 +112,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
     ),
 )]
 pub(super) async fn show(State(app): State<Shared>) -> Result<Response, Failure> {
-    Ok(json(StatusCode::OK, &ClusterDetails::of(&*cluster(&app)?)))
+    Ok(json(StatusCode::OK, &details(&*cluster(&app)?)))
 }
 
 /// Make this server the leader of a pipeline
@@ -264,22 +166,15 @@ async fn steer(
     let cluster = cluster(app)?;
     let (it, name) = (Arc::clone(&cluster), pipeline.clone());
     match blocking(move || command(&it, &name)).await? {
-        Some(Ok(())) => Ok(json(StatusCode::OK, &ClusterDetails::of(&cluster))),
+        Some(Ok(())) => Ok(json(StatusCode::OK, &details(&cluster))),
         Some(Err(error)) => Err(Failure::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
-            Err(Failure::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists them"))
+            Err(Failure::new(StatusCode::NOT_FOUND, detail)
+                .code(Code::NotReplicated)
+                .help("GET /api/v1/cluster lists them"))
         }
     }
-}
-
-/// A server to join.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Seed {
-    /// The host and port of its gossip.
-    #[schema(example = "10.0.0.2:7946")]
-    seed: String,
 }
 
 /// Join the cluster of another server
@@ -302,7 +197,7 @@ pub(super) async fn join(State(app): State<Shared>, body: Bytes) -> Result<Respo
     blocking(move || it.membership.join(&seed.seed, JOIN))
         .await?
         .map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok(json(StatusCode::OK, &ClusterDetails::of(&cluster)))
+    Ok(json(StatusCode::OK, &details(&cluster)))
 }
 
 /// Leave the cluster
@@ -324,5 +219,5 @@ pub(super) async fn leave(State(app): State<Shared>) -> Result<Response, Failure
     if !busy.is_empty() {
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }
-    Ok(json(StatusCode::OK, &ClusterDetails::of(&cluster)))
+    Ok(json(StatusCode::OK, &details(&cluster)))
 }

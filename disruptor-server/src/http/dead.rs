@@ -6,15 +6,14 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
+use disruptor_api::{Published, build};
 use disruptor_engine::{DeadLetter, DeadLetters, Sequence};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::publish::Published;
-use super::read::ReadEvent;
 use super::{Count, Path, Query, Shared, find, find_led, wait_for_notes};
 use crate::letters::{Known, Settlement, dead_letters};
 use crate::lines::{Frame, Writer};
@@ -45,30 +44,6 @@ pub(super) struct DeadQuery {
     newest: bool,
 }
 
-/// An event that a stage gave up on.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "this is only the schema of what `write` writes")]
-pub(super) struct Dead {
-    /// Its number among the dead letters.
-    #[schema(example = 0)]
-    number: i64,
-    /// The stage that gave up.
-    #[schema(example = "notify")]
-    stage: String,
-    /// Why it gave up.
-    reason: String,
-    /// When it gave up.
-    time: String,
-    /// The sequence that the event got when it was sent again.
-    #[schema(required = false)]
-    sent: Option<i64>,
-    /// Whether somebody has said that it isn't needed any more.
-    #[schema(required = false)]
-    dismissed: bool,
-    /// The event.
-    event: ReadEvent,
-}
-
 fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
     let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
     let (number, stage, reason) = (letter.number, text(letter.consumer), text(letter.reason));
@@ -96,7 +71,7 @@ fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer,
     tag = "events",
     params(("pipeline" = String, Path, description = "The name of the pipeline"), DeadQuery),
     responses(
-        (status = 200, description = "The dead letters", body = Dead, content_type = "application/x-ndjson"),
+        (status = 200, description = "The dead letters", body = disruptor_api::DeadLetter, content_type = "application/x-ndjson"),
         OtherResponses,
     ),
 )]
@@ -202,8 +177,7 @@ pub(super) async fn resend(
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
     let publish = move || {
-        let answer =
-            |sequence, duplicate| Published { sequence, events: 1, duplicate, ..Published::default() };
+        let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
         if let Some(Settlement::Sent(sequence)) = named.settlement {
             return wait_for_notes(&hosted).map(|()| answer(sequence, true));

@@ -8,24 +8,13 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use disruptor_api::{Health, PipelineState, PipelineStatus, StageStatus, Version, build};
 use disruptor_cluster::replication::{Details, Role, Status};
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared, find, is_replicated};
 use crate::app::App;
 use crate::observe::CLUSTER;
-use crate::pipeline::{PipelineState, PipelineStatus};
-
-/// Whether the server works.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Health {
-    /// Whether all pipelines take events.
-    healthy: bool,
-    /// Why some don't, by name.
-    problems: BTreeMap<String, String>,
-}
 
 /// Tell whether the server and all its pipelines work
 ///
@@ -53,7 +42,7 @@ pub(super) async fn health(State(app): State<Shared>) -> Response {
 
 fn answer(problems: BTreeMap<String, String>) -> Response {
     let status = if problems.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    json(status, &Health { healthy: problems.is_empty(), problems })
+    json(status, &build!(Health { healthy: problems.is_empty(), problems }))
 }
 
 /// Tell whether a pipeline works
@@ -77,7 +66,7 @@ pub(super) async fn pipeline_health(
     let reason = match (app.outages().0.remove(&pipeline), find(&app, &pipeline)) {
         (Some(outage), _) => Some(outage.reason),
         (None, Ok(hosted)) => {
-            let is_stopped = hosted.pipeline.status().state == PipelineState::Stopped;
+            let is_stopped = hosted.pipeline.report().state == PipelineState::Stopped;
             is_stopped.then(|| "its stages are stopped".to_owned())
         }
         // Its replica is closed for a handover.
@@ -85,17 +74,6 @@ pub(super) async fn pipeline_health(
         (None, Err(failure)) => return Err(failure),
     };
     Ok(answer(reason.map(|reason| (pipeline, reason)).into_iter().collect()))
-}
-
-/// The versions of the server.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Version {
-    /// The version of the program.
-    #[schema(example = "0.1.0")]
-    version: &'static str,
-    /// The version of the API.
-    #[schema(example = "v1")]
-    api: &'static str,
 }
 
 /// Show the version
@@ -109,7 +87,7 @@ pub(super) struct Version {
     ),
 )]
 pub(super) async fn version() -> Response {
-    json(StatusCode::OK, &Version { version: env!("CARGO_PKG_VERSION"), api: "v1" })
+    json(StatusCode::OK, &build!(Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into() }))
 }
 
 /// Show the metrics of the server and all pipelines
@@ -184,8 +162,8 @@ fn put<L: AsRef<str>, V: std::fmt::Display>(
 }
 
 fn put_pipelines(text: &mut String, app: &App, is_wanted: impl Fn(&str) -> bool) {
-    let hosted = app.pipelines.list().into_iter().filter(|it| is_wanted(&it.pipeline.definition().name));
-    let pipelines: &[_] = &hosted.map(|hosted| hosted.pipeline.status()).collect::<Vec<_>>();
+    let hosted = app.pipelines.list().into_iter().filter(|it| is_wanted(&it.pipeline.spec().name));
+    let pipelines: &[_] = &hosted.map(|hosted| hosted.pipeline.report()).collect::<Vec<_>>();
     // The names of pipelines and stages have no characters that need escaping.
     let each = |value: fn(&PipelineStatus) -> u64| {
         pipelines.iter().map(move |it| (format!("pipeline=\"{}\"", it.name), value(it)))
@@ -197,7 +175,7 @@ fn put_pipelines(text: &mut String, app: &App, is_wanted: impl Fn(&str) -> bool)
     let takes_events =
         names.iter().map(|name| (format!("pipeline=\"{name}\""), u8::from(!outages.0.contains_key(name))));
     put(text, "disruptor_pipeline_available", "gauge", "1 while the pipeline takes events", takes_events);
-    let stages = |value: fn(&crate::pipeline::StageStatus) -> f64| {
+    let stages = |value: fn(&StageStatus) -> f64| {
         pipelines.iter().flat_map(move |it| {
             let labels = |stage: &str| format!("pipeline=\"{}\",stage=\"{stage}\"", it.name);
             it.stages.iter().map(move |stage| (labels(&stage.name), value(stage)))

@@ -5,41 +5,29 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use disruptor_engine::config::Document;
-use serde::{Deserialize, Serialize};
+use disruptor_api::{Code, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build};
+use disruptor_engine::config::{ConfigError, Document};
+use serde::Deserialize;
 use std::sync::Arc;
 use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find, find_led, wait_for_notes};
-use crate::pipeline::{Definition, Pipeline, PipelineStatus, Problem, StageKinds, Topology};
+use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Hosted, Refusal};
 
 /// The longest time for which a request waits for the present events of stages.
 const STOP: Duration = Duration::from_secs(5);
 
-/// A pipeline with its definition and state.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct PipelineDetails {
-    definition: Definition,
-    status: PipelineStatus,
-    /// The sequence of the first event that the pipeline still has.
-    first: i64,
-    /// The sequence of the next event.
-    next: i64,
-}
-
-impl PipelineDetails {
-    pub(super) fn of(hosted: &Hosted) -> Result<Self, Failure> {
-        let stream = hosted.pipeline.stream();
-        Ok(Self {
-            definition: hosted.pipeline.definition().clone(),
-            status: hosted.pipeline.status(),
-            first: stream.first_sequence()?,
-            next: stream.committed(),
-        })
-    }
+pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
+    let stream = hosted.pipeline.stream();
+    Ok(build!(PipelineDetails {
+        definition: serde_json::json!(hosted.pipeline.spec()),
+        status: hosted.pipeline.report(),
+        first: stream.first_sequence()?,
+        next: stream.committed(),
+    }))
 }
 
 impl From<Refusal> for Failure {
@@ -65,10 +53,9 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Reads a definition and checks it, so that every mistake has its line.
 pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Definition, Vec<Problem>> {
-    let document = Document::parse("", body).map_err(|error| error.problems)?;
-    let definition = document.get().map_err(|error| error.problems)?;
-    let checked = Pipeline::check(&definition, kinds);
-    checked.map_err(|problems| document.locate_all(problems).problems)?;
+    let document = Document::parse("", body).map_err(ConfigError::into_syntax_problems)?;
+    let definition = document.read()?;
+    Pipeline::validate(&definition, kinds).map_err(|problems| document.place_all(problems))?;
     Ok(definition)
 }
 
@@ -112,15 +99,15 @@ pub(super) async fn create(State(app): State<Shared>, body: Bytes) -> Result<Res
         Created::New(hosted) => (StatusCode::CREATED, hosted),
         Created::Known(hosted) => (StatusCode::OK, hosted),
         Created::Other(hosted) => {
-            let name = &hosted.pipeline.definition().name;
+            let name = &hosted.pipeline.spec().name;
             let detail = format!("there is a pipeline `{name}` with another definition");
             let help = format!("choose another name, or change it with PUT /api/v1/disruptor/{name}");
-            return Err(Failure::new(StatusCode::CONFLICT, detail).help(help));
+            return Err(Failure::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
         }
     };
-    let mut response = json(status, &PipelineDetails::of(&hosted)?);
+    let mut response = json(status, &details(&hosted)?);
     if status == StatusCode::CREATED {
-        let address = format!("/api/v1/disruptor/{}", hosted.pipeline.definition().name);
+        let address = format!("/api/v1/disruptor/{}", hosted.pipeline.spec().name);
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(address).expect("names are ASCII"));
     }
     Ok(response)
@@ -138,7 +125,7 @@ pub(super) async fn create(State(app): State<Shared>, body: Bytes) -> Result<Res
 )]
 pub(super) async fn list(State(app): State<Shared>) -> Response {
     let outages = app.outages();
-    let list: Vec<_> = app.pipelines.list().iter().map(|it| outages.apply(it.pipeline.status())).collect();
+    let list: Vec<_> = app.pipelines.list().iter().map(|it| outages.apply(it.pipeline.report())).collect();
     json(StatusCode::OK, &list)
 }
 
@@ -157,8 +144,9 @@ pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    let details = PipelineDetails::of(&*find(&app, &pipeline)?)?;
-    Ok(json(StatusCode::OK, &PipelineDetails { status: app.outages().apply(details.status), ..details }))
+    let mut details = details(&*find(&app, &pipeline)?)?;
+    details.status = app.outages().apply(details.status);
+    Ok(json(StatusCode::OK, &details))
 }
 
 /// Delete a pipeline with its events
@@ -206,7 +194,7 @@ pub(super) async fn start(
             .pipeline
             .start_and_save()
             .map_err(|error| Failure::later(format!("cannot save the start: {error}")))?;
-        wait_for_notes(&hosted).map(|()| hosted.pipeline.status())
+        wait_for_notes(&hosted).map(|()| hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))
 }
@@ -237,7 +225,7 @@ pub(super) async fn stop(
                 "the stages are stopped, but a restart or a failover would undo that: {error}"
             ))
         })?;
-        wait_for_notes(&hosted).map(|()| (busy, hosted.pipeline.status()))
+        wait_for_notes(&hosted).map(|()| (busy, hosted.pipeline.report()))
     });
     let (busy, status) = stopped.await??;
     Ok(json(if busy.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
@@ -294,15 +282,6 @@ pub(super) async fn topology(
     })
 }
 
-/// Whether a definition is right.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Validity {
-    /// Whether a pipeline can be created from it.
-    valid: bool,
-    /// All mistakes, with their places.
-    problems: Vec<Problem>,
-}
-
 /// Check a definition without creating a pipeline
 #[utoipa::path(
     post,
@@ -321,5 +300,5 @@ pub(super) async fn validate(State(app): State<Shared>, body: Bytes) -> Result<R
         );
     }
     let problems = read_definition(&body, &app.pipelines.kinds()).err().unwrap_or_default();
-    Ok(json(StatusCode::OK, &Validity { valid: problems.is_empty(), problems }))
+    Ok(json(StatusCode::OK, &build!(Validity { valid: problems.is_empty(), problems })))
 }

@@ -26,6 +26,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::routing::{get, on};
+use disruptor_api::Code;
 use disruptor_cluster::replication::Role;
 use disruptor_engine::PublishError;
 use serde::Deserialize;
@@ -151,7 +152,8 @@ pub(crate) fn routes(app: Shared) -> Router {
     let description = async || ([(CONTENT_TYPE, "application/json")], include_str!("../../openapi.json"));
     let router = plain().route("/api/v1/openapi.json", get(description)).merge(page::routes());
     let unknown = async || {
-        Failure::new(StatusCode::NOT_FOUND, "there is nothing at this address")
+        Failure::new(StatusCode::NOT_FOUND, "no such route")
+            .code(Code::RouteNotFound)
             .help("GET /api/v1/disruptor lists the pipelines, and docs/server.md all addresses")
     };
     let wrong_method = async || {
@@ -172,8 +174,7 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if is_replicated(app, name) {
         return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
     }
-    let names: Vec<String> =
-        app.pipelines.list().iter().map(|it| it.pipeline.definition().name.clone()).collect();
+    let names: Vec<String> = app.pipelines.list().iter().map(|it| it.pipeline.spec().name.clone()).collect();
     let create = "create it with POST /api/v1/disruptor";
     let help = if names.is_empty() || names.len() > 20 {
         create.to_owned()
@@ -181,6 +182,7 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
         format!("{create}, or choose from `{}`", names.join("`, `"))
     };
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
+        .code(Code::PipelineNotFound)
         .help(help))
 }
 
@@ -221,7 +223,7 @@ impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
         }
         axum::extract::Query::try_from_uri(&parts.uri)
             .map(|axum::extract::Query(query)| Self(query))
-            .map_err(|error| Failure::bad_request(error.body_text()))
+            .map_err(|error| Failure::bad_request(error.body_text()).code(Code::InvalidParameter))
     }
 }
 
@@ -248,7 +250,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         let path = axum::extract::Path::from_request_parts(parts, state).await;
         path.map(|axum::extract::Path(path)| Self(path))
-            .map_err(|error| Failure::bad_request(error.body_text()))
+            .map_err(|error| Failure::bad_request(error.body_text()).code(Code::InvalidParameter))
     }
 }
 

@@ -5,47 +5,16 @@ use std::time::Duration;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use disruptor_api::{Code, Problem, Refusal, build};
 use disruptor_engine::{CommitError, ConsumeError, Error, PublishError};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
-use crate::pipeline::Problem;
 use crate::text::{Mistake, MistakeKind};
 
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct Failure(Box<FailureDetails>);
-
-/// Why a request failed.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-struct FailureDetails {
-    /// The HTTP status.
-    #[schema(value_type = u16, example = 404)]
-    #[serde(serialize_with = "status")]
-    status: StatusCode,
-    /// The meaning of the status.
-    #[schema(example = "Not Found")]
-    title: &'static str,
-    /// What went wrong.
-    #[schema(example = "there is no pipeline `oders`")]
-    detail: String,
-    /// What to do about it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = "create it with POST /api/v1/disruptor, or choose from `orders`")]
-    help: Option<String>,
-    /// The first sequence that the stream still has, if older events were asked for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first: Option<i64>,
-    /// The number of events of this request that are stored nevertheless. Don't send them again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stored: Option<u64>,
-    /// All mistakes of a definition, with their places.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    problems: Vec<Problem>,
-    /// When to try again.
-    #[serde(skip)]
-    retry: Option<Duration>,
-}
+pub(crate) struct Failure(Box<Refusal>);
 
 /// What an operation answers beside the statuses that it describes itself.
 #[derive(IntoResponses)]
@@ -57,22 +26,20 @@ struct FailureDetails {
 #[expect(dead_code, reason = "this is only for the description of the API")]
 pub(crate) struct OtherResponses(Failure);
 
-fn status<S: serde::Serializer>(status: &StatusCode, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u16(status.as_u16())
-}
-
 impl Failure {
+    /// Creates a failure with the general code of its status.
     pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self(Box::new(FailureDetails {
-            status,
-            title: status.canonical_reason().unwrap_or("Error"),
+        Self(Box::new(build!(Refusal {
+            status: status.as_u16(),
+            code: Code::of_status(status.as_u16()),
+            title: status.canonical_reason().unwrap_or("Error").to_owned(),
             detail: detail.into(),
-            help: None,
-            first: None,
-            stored: None,
-            problems: Vec::new(),
-            retry: None,
-        }))
+        })))
+    }
+
+    pub(crate) fn code(mut self, code: Code) -> Self {
+        self.0.code = code;
+        self
     }
 
     pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
@@ -84,10 +51,16 @@ impl Failure {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
     }
 
-    pub(crate) fn problems(status: StatusCode, problems: Vec<Problem>) -> Self {
+    pub(crate) fn problems(status: StatusCode, mut problems: Vec<Problem>) -> Self {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());
         let mut failure = Self::new(status, detail);
+        if status.is_client_error() {
+            failure.0.code = Code::InvalidDefinition;
+        } else {
+            // The definition isn't at fault, so the codes of definitions don't apply.
+            problems.iter_mut().for_each(|problem| problem.code = failure.0.code);
+        }
         (failure.0.problems, failure.0.help) = (problems, help);
         failure
     }
@@ -98,7 +71,7 @@ impl Failure {
     }
 
     pub(crate) fn retry(mut self, after: Duration) -> Self {
-        self.0.retry = Some(after);
+        self.0.retry_after = Some(after);
         self
     }
 
@@ -123,13 +96,14 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let mut response = (self.0.status, self.to_line()).into_response();
+        let status = StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, self.to_line()).into_response();
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-        if let Some(retry) = self.0.retry {
+        if let Some(retry) = self.0.retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from(retry.as_secs().max(1)));
         }
-        if self.0.status == StatusCode::UNAUTHORIZED {
+        if status == StatusCode::UNAUTHORIZED {
             let realm = HeaderValue::from_static("Bearer realm=\"disruptor\"");
             headers.insert(axum::http::header::WWW_AUTHENTICATE, realm);
         }
@@ -144,7 +118,10 @@ impl From<Mistake> for Failure {
             MistakeKind::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             MistakeKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         };
-        let failure = Self::new(status, mistake.text);
+        let mut failure = Self::new(status, mistake.text);
+        if matches!(mistake.kind, MistakeKind::NotJson) {
+            failure.0.code = Code::NotJson;
+        }
         match mistake.help {
             Some(help) => failure.help(help),
             None => failure,
@@ -155,11 +132,14 @@ impl From<Mistake> for Failure {
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
         match error {
-            PublishError::Full => Self::later("the disk is slower than the publishers, and the ring is full"),
+            PublishError::Full => Self::later("the disk is slower than the publishers, and the ring is full")
+                .code(Code::RingFull),
             PublishError::Unavailable { reason } => {
                 Self::later(format!("the pipeline's journal can't be written now: {reason}"))
             }
-            PublishError::Standby => Self::later("this server doesn't lead the pipeline now"),
+            PublishError::Standby => {
+                Self::later("this server doesn't lead the pipeline now").code(Code::NotLeader)
+            }
             PublishError::Closed => closed(),
             PublishError::TooLarge { bytes, most } => Self::new(
                 StatusCode::PAYLOAD_TOO_LARGE,

@@ -3,14 +3,13 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use disruptor_api::{Alert, PipelineHistory, ServerHistory, Span};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Count, Path, Query, Shared, find};
-use crate::observe::alerts::Alert;
-use crate::observe::history::{PipelineHistory, ServerHistory, Span};
 use crate::util::lock;
 
 /// List what is wrong

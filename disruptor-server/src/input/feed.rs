@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use disruptor_api::{InputState, InputStatus, build};
 use disruptor_engine::{PublishError, Sequence};
 
-use super::{InputState, InputStatus};
 use crate::inlet::{Inlet, InletError};
 use crate::text::{Events, Part};
 
@@ -95,14 +95,14 @@ impl Progress {
 
     pub(super) fn status(&self, name: &str, kind: &str) -> InputStatus {
         let shown = self.shown();
-        InputStatus {
+        build!(InputStatus {
             name: name.to_owned(),
             kind: kind.to_owned(),
-            state: shown.state,
+            state: shown.state.to_string(),
             events: self.events.load(Ordering::Relaxed),
             address: shown.address.clone(),
             last_error: shown.last_error.clone(),
-        }
+        })
     }
 }
 

@@ -12,15 +12,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use disruptor_api::{FileInput, Form};
 use disruptor_engine::{ConsumeError, Consumer, Sequence, Start, Stream};
 use glob::Pattern;
 
+use super::Sources;
 use super::feed::{Feed, Stop};
 use super::known::{AllKnown, Listed, base};
 use super::positions::Positions;
 use super::reading::{PART, Reading};
 use super::unpack::unpack;
-use super::{FileInput, Form, Sources};
 
 /// The time between two looks at the files.
 const LOOK: Duration = Duration::from_millis(200);

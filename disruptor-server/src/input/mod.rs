@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `definition`, `sources` | what a definition says about inputs, and what they may use |
+//! | `sources` | what inputs may use |
 //! | `parser`, `table` | find the events in texts as people save them |
 //! | `feed`, `reading` | publish them, and tell how far an input is |
 //! | `tcp`, `stdin`, `file` | the inputs |
@@ -10,7 +10,6 @@
 //! | `positions` | stores how far files are read |
 //! | `unpack` | gzip and zstd |
 
-mod definition;
 mod feed;
 mod file;
 mod known;
@@ -29,54 +28,17 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{InputDefinition, InputStatus};
 use disruptor_engine::Stream;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
-pub use definition::{FileInput, Form, InputDefinition, StdinInput, TcpInput};
 use feed::{Feed, Progress};
 use positions::Positions;
-pub(crate) use sources::Sources;
+pub(crate) use sources::{Sources, check};
 
 use crate::inlet::Inlet;
 
 /// How long a file that is being read may hold up the end of its pipeline.
 const GRACE: Duration = Duration::from_secs(1);
-
-/// The state of an input.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct InputStatus {
-    /// The input's name.
-    pub name: String,
-    /// The kind of the input, such as `tcp`.
-    pub kind: String,
-    /// Whether it takes events.
-    pub state: InputState,
-    /// The number of events that it has published since the pipeline started.
-    pub events: u64,
-    /// The address on which it listens.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<String>,
-    /// What went wrong last, with its place.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_error: Option<String>,
-}
-
-/// Whether an input takes events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum InputState {
-    /// It takes events as they come.
-    #[default]
-    Running,
-    /// It waits for a remedy: `last_error` says which.
-    Waiting,
-    /// It has read everything.
-    Ended,
-    /// It has stopped at a mistake.
-    Failed,
-}
 
 /// All inputs of a pipeline. Each has a thread.
 #[derive(Debug)]
@@ -124,6 +86,7 @@ impl Inputs {
     ) -> (String, (&'static str, Arc<Progress>)) {
         let progress = Arc::new(Progress::default());
         let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
+        #[deny(clippy::wildcard_enum_match_arm)]
         let run: Box<dyn FnOnce() + Send> = match definition.clone() {
             InputDefinition::Tcp(input) => {
                 let address = self.sources.address(&input);
@@ -135,6 +98,7 @@ impl Inputs {
                 let files = file::Files::new(name, input, positions, stream, feed, self.sources.clone());
                 Box::new(move || files.run())
             }
+            _ => unreachable!("`check` refuses it"),
         };
         let (thread, ended) = (thread::Builder::new().name(name.to_owned()), Arc::clone(&progress));
         let started = thread.spawn(move || {

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use disruptor_api::Form;
 use serde::de::IgnoredAny;
 
-use super::Form;
 use super::table::Table;
 use crate::text::{Decoder, Events, Lines, Mistake, MistakeKind, is_value};
 
@@ -60,9 +60,9 @@ enum First {
 impl Parser {
     pub(super) fn new(form: Form, limits: Limits) -> Self {
         let state = match form {
-            Form::Json => State::Begun(Vec::new()),
             Form::Csv => State::Table(Box::new(Table::new(limits.line))),
             Form::Text => State::Text(Lines::new(limits.line)),
+            _ => State::Begun(Vec::new()),
         };
         Self { limits, state }
     }

@@ -1,8 +1,8 @@
 //! Reads a text part by part, and publishes its events.
 
 use bytes::Bytes;
+use disruptor_api::Form;
 
-use super::Form;
 use super::feed::{Feed, Outcome, Stop};
 use super::parser::{Found, Limits, Parser};
 use crate::text::Mistake;

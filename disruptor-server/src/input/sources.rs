@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 
-use disruptor_engine::config::Problem;
-
-use super::{FileInput, InputDefinition, TcpInput};
+use disruptor_api::{FileInput, InputDefinition, Problem, TcpInput};
 
 /// What inputs may use.
 #[derive(Clone, Debug, Default)]
@@ -96,41 +94,41 @@ fn check_path(input: &FileInput) -> Result<(), String> {
     Ok(())
 }
 
-impl InputDefinition {
-    /// Finds mistakes. Their places are relative to the input.
-    pub(crate) fn check(&self, name: &str, sources: &Sources) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !(1..=100).contains(&name.len()) || !name.bytes().all(is_plain) {
-            let text = format!("`{}` can't be an input's name", name.escape_debug());
-            problems.push(Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
-        }
-        match self {
-            Self::Tcp(input) => {
-                problems.extend(sources.address(input).err());
-                if !(1..=10_000).contains(&input.connections) {
-                    let text = format!("an input can't have {} connections", input.connections);
-                    problems.push(Problem::new(text).at("/tcp/connections").help("choose 1 to 10000"));
-                }
-            }
-            Self::File(input) => {
-                if let Err(reason) = check_path(input) {
-                    let text = format!("cannot read `{}`: {reason}", input.path.escape_debug());
-                    let help = "write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`";
-                    problems.push(Problem::new(text).at("/file/path").help(help));
-                } else if !sources.may_read(Path::new(&input.path)) {
-                    let text = format!("this server may not read `{}`", input.path.escape_debug());
-                    let help = "the operator can allow it: add the whole path of its directory to \
-                                `allow.read` in the server's configuration";
-                    problems.push(Problem::new(text).at("/file/path").help(help));
-                }
-            }
-            Self::Stdin(_) if !sources.is_local => {
-                let problem = Problem::new("a server has no standard input").at("/stdin");
-                problems.push(problem.help("use `disruptor run`, or publish with `disruptor event publish`"));
-            }
-            Self::Stdin(_) => {}
-        }
-        problems
+/// Finds mistakes. Their places are relative to the input.
+pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if !(1..=100).contains(&name.len()) || !name.bytes().all(is_plain) {
+        let text = format!("`{}` can't be an input's name", name.escape_debug());
+        problems.push(Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
     }
+    #[deny(clippy::wildcard_enum_match_arm)]
+    match input {
+        InputDefinition::Tcp(input) => {
+            problems.extend(sources.address(input).err());
+            if !(1..=10_000).contains(&input.connections) {
+                let text = format!("an input can't have {} connections", input.connections);
+                problems.push(Problem::new(text).at("/tcp/connections").help("choose 1 to 10000"));
+            }
+        }
+        InputDefinition::File(input) => {
+            if let Err(reason) = check_path(input) {
+                let text = format!("cannot read `{}`: {reason}", input.path.escape_debug());
+                let help = "write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`";
+                problems.push(Problem::new(text).at("/file/path").help(help));
+            } else if !sources.may_read(Path::new(&input.path)) {
+                let text = format!("this server may not read `{}`", input.path.escape_debug());
+                let help = "the operator can allow it: add the whole path of its directory to \
+                                `allow.read` in the server's configuration";
+                problems.push(Problem::new(text).at("/file/path").help(help));
+            }
+        }
+        InputDefinition::Stdin(_) if !sources.is_local => {
+            let problem = Problem::new("a server has no standard input").at("/stdin");
+            problems.push(problem.help("use `disruptor run`, or publish with `disruptor event publish`"));
+        }
+        InputDefinition::Stdin(_) => {}
+        _ => problems.push(Problem::new("this server doesn't have this kind of input").at("")),
+    }
+    problems
 }

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind, Read};
 
 use bytes::Bytes;
+use disruptor_api::StdinInput;
 
-use super::StdinInput;
 use super::feed::{Feed, Stop};
 use super::reading::{PART, Reading};
 use super::unpack::unpack;

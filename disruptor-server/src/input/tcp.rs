@@ -7,13 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use disruptor_api::{Problem, TcpInput};
 use disruptor_engine::Sequence;
-use disruptor_engine::config::Problem;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::json;
 use socket2::{SockRef, TcpKeepalive};
 
-use super::TcpInput;
 use super::feed::{Feed, Outcome, Stop};
 use super::parser::{Found, Limits, Parser};
 use crate::text::Mistake;

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{PipelineState, PipelineStatus, build};
+
 use crate::cluster::Cluster;
-use crate::pipeline::{PipelineState, PipelineStatus};
 use crate::pipelines::Pipelines;
 use crate::util::lock;
 
@@ -39,7 +40,11 @@ impl Outages {
     /// Adds to a pipeline's status what only the server knows.
     pub(crate) fn apply(&self, status: PipelineStatus) -> PipelineStatus {
         let Some(outage) = self.0.get(&status.name) else { return status };
-        PipelineStatus { state: PipelineState::Unavailable, problem: Some(outage.reason.clone()), ..status }
+        build!(PipelineStatus {
+            state: PipelineState::Unavailable,
+            problem: Some(outage.reason.clone()),
+            ..status
+        })
     }
 }
 
@@ -75,7 +80,7 @@ impl Detector {
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
         for hosted in pipelines.list() {
             if let Some(reason) = hosted.pipeline.stream().unavailable() {
-                let name = hosted.pipeline.definition().name.clone();
+                let name = hosted.pipeline.spec().name.clone();
                 outages.0.insert(name, Outage { cause: Cause::Journal, reason });
             }
         }

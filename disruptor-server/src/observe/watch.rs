@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
+use disruptor_api::{Alert, StageDefinition};
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 
 use super::Engines;
 use super::outages::{Detector, Outages};
 use crate::cluster::Cluster;
-use crate::observe::alerts::{Alert, Alerts, Observed, Space};
+use crate::observe::alerts::{Alerts, Observed, Space};
 use crate::observe::history::History;
-use crate::pipeline::StageDefinition;
 use crate::pipelines::Pipelines;
 use crate::util::{lock, log};
 
@@ -65,7 +65,7 @@ impl Observer {
     fn look(&self, since: Instant) {
         let list = self.pipelines.list();
         let statuses: Vec<_> =
-            list.iter().map(|hosted| (hosted.pipeline.status(), hosted.pipeline.take_latencies())).collect();
+            list.iter().map(|hosted| (hosted.pipeline.report(), hosted.pipeline.take_latencies())).collect();
         let failures = self.pipelines.failures();
         let mut history = lock(&self.history);
         history.look(SystemTime::now(), since.elapsed(), &statuses);
@@ -78,7 +78,7 @@ impl Observer {
         let mut observed = Observed { outages: self.outages(), ..Observed::default() };
         let standbys = self.cluster.as_ref().map(|cluster| look_at_cluster(cluster, &mut observed));
         for hosted in self.pipelines.list() {
-            let mut status = hosted.pipeline.status();
+            let mut status = hosted.pipeline.report();
             if let Some(letters) = hosted.settled.open_letters() {
                 observed.letters.insert(status.name.clone(), letters);
             }
@@ -86,7 +86,7 @@ impl Observer {
                 // Stages run on the server that leads the pipeline, which has their alerts.
                 status.stages.clear();
             }
-            for (name, stage) in &hosted.pipeline.definition().stages {
+            for (name, stage) in &hosted.pipeline.spec().stages {
                 if let StageDefinition::Http(stage) = stage {
                     // A query may have a secret.
                     let target = stage.url.split('?').next().unwrap_or_default().to_owned();

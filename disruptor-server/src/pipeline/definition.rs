@@ -1,177 +1,33 @@
-//! What a file or a request says about a pipeline.
+//! The limits of a pipeline's own settings.
 
-use std::collections::BTreeMap;
-
-use disruptor_engine::WaitStrategy;
-use disruptor_engine::config::{ByteSize, Keep};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::ToSchema;
-
-use super::Problem;
-use super::stage::StageDefinition;
-use crate::input::InputDefinition;
+use disruptor_api::{ByteSize, Definition, Problem};
 
 /// The default number of slots in the ring.
 pub(super) const SIZE: usize = 1 << 13;
 
 /// The largest ring that a definition can ask for.
-const LARGEST: usize = 1 << 24;
+const MAX_RING_SLOTS: usize = 1 << 24;
 
-/// The definition of a pipeline. A name is enough: `{"name": "orders"}` makes a durable stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Definition {
-    /// The pipeline's name: 1 to 100 ASCII letters, digits, `-` and `_`.
-    #[schema(example = "orders", pattern = "^[A-Za-z0-9_-]{1,100}$")]
-    pub name: String,
-    /// The order of the stages, in the arrow language of `disruptor!`. With a single stage it can be left
-    /// out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "< journal -> check -> notify >")]
-    pub flow: Option<String>,
-    /// The stages by name. The flow also has `journal`, which is always there, and may name the kinds of
-    /// stages that the server has of its own.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub stages: BTreeMap<String, StageDefinition>,
-    /// What the pipeline reads by itself, besides the events that clients publish: lines from TCP
-    /// connections, and files.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub inputs: BTreeMap<String, InputDefinition>,
-    /// Events with what the stages should make of them. `disruptor test` compares, and servers ignore this.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub examples: Vec<Example>,
-    /// The number of slots in the ring, a power of two. That many events can wait for the disk before
-    /// publishers wait. The default is 8192.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = 8192)]
-    pub size: Option<usize>,
-    /// Whether several clients can publish at the same time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have copies, and whether publishing waits for them. The flow can then
-    /// name the stage `replicate`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consistency: Option<Consistency>,
-    /// How the thread that writes the journal waits for events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub wait_strategy: Option<WaitStrategy>,
-    /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
-    /// hasn't handled are also kept.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, example = "7 days")]
-    pub retention: Option<Keep>,
-    /// The largest size of an event, such as `1 MiB`, which is the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, example = "1 MiB")]
-    pub max_event: Option<ByteSize>,
-}
-
-/// Events, and what the stages should make of them.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct Example {
-    /// What the example shows.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = "an order without a quantity is refused")]
-    pub name: Option<String>,
-    /// The data of the events, in their order.
-    pub given: Vec<Value>,
-    /// For each stage, the data of the events that pass it.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub passes: BTreeMap<String, Vec<Value>>,
-    /// For each stage, a part of the reason for each event that it refuses or fails to handle.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub refuses: BTreeMap<String, Vec<String>>,
-}
-
-/// What all pipelines of a file have in common, unless a definition says otherwise.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct Defaults {
-    /// The number of slots in the ring, a power of two. The default is 8192.
-    pub size: Option<usize>,
-    /// Whether several clients can publish at the same time.
-    pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have copies, and whether publishing waits for them.
-    pub consistency: Option<Consistency>,
-    /// How the thread that writes the journal waits for events.
-    pub wait_strategy: Option<WaitStrategy>,
-    /// Which events are kept: `all`, a time or a size.
-    pub retention: Option<Keep>,
-    /// The largest size of an event. The default is 1 MiB.
-    pub max_event: Option<ByteSize>,
-}
-
-/// Whether several clients can publish at the same time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Producers {
-    /// Any number of clients publish at the same time.
-    #[default]
-    Multi,
-    /// One request at a time publishes; others are refused meanwhile. The events of a request, however long,
-    /// are therefore consecutive.
-    Single,
-}
-
-/// When an event is acknowledged in a cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Consistency {
-    /// Once it is on the disk. There are no copies.
-    #[default]
-    Local,
-    /// Once it is on the disk. Copies follow, and a failover can lose the last events.
-    Async,
-    /// Once it is on the disk and most of the NATS servers have it. A failover loses nothing.
-    Quorum,
-}
-
-impl Definition {
-    /// Takes from the defaults what the definition doesn't say.
-    #[must_use]
-    pub fn with_defaults(self, defaults: &Defaults) -> Self {
-        Self {
-            size: self.size.or(defaults.size),
-            producers: self.producers.or(defaults.producers),
-            consistency: self.consistency.or(defaults.consistency),
-            wait_strategy: self.wait_strategy.or(defaults.wait_strategy),
-            retention: self.retention.or(defaults.retention),
-            max_event: self.max_event.or(defaults.max_event),
-            ..self
-        }
+/// Returns the errors that concern the pipeline itself, not its stages.
+pub(super) fn problems(definition: &Definition) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if !(1..=100).contains(&definition.name.len()) || !definition.name.bytes().all(is_plain) {
+        let text = format!("`{}` can't be a pipeline's name", definition.name.escape_debug());
+        problems.push(Problem::new(text).at("/name").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
     }
-
-    /// Whether the servers of a cluster have copies.
-    #[must_use]
-    pub fn is_replicated(&self) -> bool {
-        self.consistency.unwrap_or_default() != Consistency::Local
+    if let Some(size) = definition.size
+        && (!size.is_power_of_two() || size > MAX_RING_SLOTS)
+    {
+        let near = size.checked_next_power_of_two().map_or(MAX_RING_SLOTS, |near| near.min(MAX_RING_SLOTS));
+        let help = format!("choose a power of two up to {MAX_RING_SLOTS}, such as {near}");
+        problems.push(Problem::new(format!("a ring can't have {size} slots")).at("/size").help(help));
     }
-
-    /// Returns the mistakes that concern the pipeline itself, not its stages.
-    pub(super) fn problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !(1..=100).contains(&self.name.len()) || !self.name.bytes().all(is_plain) {
-            let text = format!("`{}` can't be a pipeline's name", self.name.escape_debug());
-            problems
-                .push(Problem::new(text).at("/name").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
-        }
-        if let Some(size) = self.size
-            && (!size.is_power_of_two() || size > LARGEST)
-        {
-            let near = size.checked_next_power_of_two().map_or(LARGEST, |near| near.min(LARGEST));
-            let help = format!("choose a power of two up to {LARGEST}, such as {near}");
-            problems.push(Problem::new(format!("a ring can't have {size} slots")).at("/size").help(help));
-        }
-        if let Some(ByteSize(size)) = self.max_event
-            && !(1 << 10..=128 << 20).contains(&size)
-        {
-            let text = format!("the largest event can't have {}", ByteSize(size));
-            problems.push(Problem::new(text).at("/max_event").help("choose a size from 1 KiB to 128 MiB"));
-        }
-        problems
+    if let Some(ByteSize(size)) = definition.max_event
+        && !(1 << 10..=128 << 20).contains(&size)
+    {
+        let text = format!("`max_event` is out of range: {}", ByteSize(size));
+        problems.push(Problem::new(text).at("/max_event").help("choose a size from 1 KiB to 128 MiB"));
     }
+    problems
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{Definition, Example, Problem, build};
 use disruptor_engine::{Message, Outcome, Start};
 use serde_json::Value;
 
-use super::definition::Example;
-use super::{Definition, Pipeline, Problem, StageKinds};
+use super::{Pipeline, StageKinds};
 
 /// The time between two looks whether the stages are done.
 const LOOK: Duration = Duration::from_millis(1);
@@ -42,20 +42,17 @@ pub struct Difference {
 }
 
 /// Tries all examples of a definition. Their pipelines are created in `directory`, which must be empty.
-///
-/// # Errors
-/// Returns the [`Problem`]s of the definition, or those that keep the examples from running.
-pub fn try_examples(
+pub(crate) fn run_examples(
     definition: &Definition,
     kinds: &StageKinds,
     directory: &Path,
 ) -> Result<Vec<ExampleResult>, Vec<Problem>> {
     let kinds = kinds.trial();
-    Pipeline::check(definition, &kinds)?;
+    Pipeline::validate(definition, &kinds)?;
     let mut results = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
-        let definition = Definition { examples: Vec::new(), retention: None, ..definition.clone() };
-        let pipeline = Pipeline::create(&directory.join(index.to_string()), definition, &kinds)?;
+        let definition = build!(Definition { examples: Vec::new(), retention: None, ..definition.clone() });
+        let pipeline = Pipeline::new(&directory.join(index.to_string()), definition, &kinds)?;
         let place = format!("/examples/{index}");
         let differences = disruptor_cluster::outside_runtime(|| run(&pipeline, example))
             .map_err(|problem| vec![problem.at(place.as_str())])?;
@@ -77,7 +74,7 @@ fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Proble
         last.wait().map_err(|error| failed(&error))?;
     }
     let begun = Instant::now();
-    while let Some(stage) = pipeline.status().stages.iter().find(|stage| stage.lag > 0) {
+    while let Some(stage) = pipeline.report().stages.iter().find(|stage| stage.lag > 0) {
         if begun.elapsed() > LIMIT {
             let text = format!("`{}` hasn't handled the events in {} s", stage.name, LIMIT.as_secs());
             return Err(Problem::new(text).help("look for a filter that never ends"));

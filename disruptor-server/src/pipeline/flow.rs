@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use disruptor_api::{Definition, Problem};
 use disruptor_engine::config::closest;
 use disruptor_topology::{
     Access, Code, Concern, Finding, Graph, Plan, StageId, Target, check, parse, parse_chains,
 };
 
-use super::Problem;
-use super::definition::Definition;
 use crate::stages::Registry;
 use crate::stages::view::PureStage;
 

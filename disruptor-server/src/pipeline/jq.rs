@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
+use disruptor_api::Problem;
 use disruptor_engine::Event;
 use disruptor_engine::config::closest;
 use jaq_core::load::parse::Def;
@@ -13,7 +14,7 @@ use jaq_core::native::{Fun, bome, run, v};
 use jaq_core::{Compiler, Ctx, Vars, data};
 use jaq_json::{Val, read, write};
 
-use super::{Problem, recursion};
+use super::recursion;
 
 type Data = data::JustLut<Val>;
 

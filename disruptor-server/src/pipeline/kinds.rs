@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::Problem;
+use disruptor_api::Problem;
+
 use crate::inlet::Inlet;
 use crate::input::Sources;
 use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
@@ -26,11 +27,8 @@ impl StageKinds {
         self.stages.custom.add(name.into(), make);
     }
 
-    /// Sets what stages may use.
-    ///
-    /// # Errors
-    /// Returns every target and directory that can't be understood.
-    pub fn allow(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
+    /// Sets what stages and inputs may use. Returns every entry that is invalid.
+    pub(crate) fn permit(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {

@@ -2,13 +2,14 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `definition`, `stage` | what a file or a request says about a pipeline and its stages |
+//! | `definition` | the limits of a pipeline's own settings |
 //! | `flow` | the order of the stages, read from the arrow language and checked |
 //! | `kinds` | what definitions can use |
 //! | `worker` | the thread of a stage: batches, repetitions, positions |
 //! | `jq`, `recursion`, `simple` | jq filters: what they may do, and a quick way for common ones |
 //! | `examples` | tries the examples of a definition |
-//! | `status`, `topology` | what others can see |
+//! | `topology` | the order as data and as drawings |
+//! | `released` | the functions that take or return frozen views |
 
 mod definition;
 mod examples;
@@ -16,10 +17,9 @@ mod flow;
 pub(crate) mod jq;
 mod kinds;
 mod recursion;
+mod released;
 mod running;
 pub(crate) mod simple;
-mod stage;
-mod status;
 mod topology;
 mod worker;
 
@@ -28,27 +28,32 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
+use disruptor_api::{self as api, build};
+pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, TopologyStage};
+use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
-pub use definition::{Consistency, Defaults, Definition, Example, Producers};
-pub use examples::{Difference, ExampleResult, try_examples};
+pub(crate) use examples::run_examples;
+pub use examples::{Difference, ExampleResult};
 use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
+pub use released::try_examples;
 use running::Stages;
-pub use stage::{ExecStage, FileStage, HttpStage, NatsStage, RouteStage, Secret, StageDefinition};
-pub use status::{PipelineState, PipelineStatus, StageStatus};
-pub use topology::{Topology, TopologyStage};
 pub(crate) use worker::Latency;
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
 use crate::input::Inputs;
-pub use crate::input::{FileInput, Form, InputDefinition, InputState, InputStatus, StdinInput, TcpInput};
+pub use crate::released::{
+    Defaults, Definition, ExecStage, FileInput, FileStage, Form, HttpStage, InputDefinition, InputState,
+    InputStatus, NatsStage, PipelineState, PipelineStatus, RouteStage, StageDefinition, StageStatus,
+    StdinInput, TcpInput,
+};
 pub use crate::stages::view::Reader;
 use crate::stages::view::{Passage, PureStage, View};
 use crate::stages::{self, Membership};
@@ -70,7 +75,9 @@ const STOPPED: &[u8] = b"stopped";
 #[derive(Debug)]
 pub struct Pipeline {
     directory: PathBuf,
-    definition: Definition,
+    definition: api::Definition,
+    /// What [`definition`](Self::definition) lends.
+    released: OnceLock<Definition>,
     stream: Stream,
     /// The number of events when the pipeline was opened.
     begin: Sequence,
@@ -93,12 +100,15 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
-        let mut problems = definition.problems();
+    fn new(definition: &api::Definition, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
+        let mut problems = definition::problems(definition);
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
-            problems
-                .extend(input.check(name, &kinds.sources).into_iter().map(|problem| problem.within(&place)));
+            problems.extend(
+                crate::input::check(input, name, &kinds.sources)
+                    .into_iter()
+                    .map(|problem| problem.within(&place)),
+            );
         }
         let (wrong, pure) = stages::check(definition, &kinds.stages);
         problems.extend(wrong);
@@ -126,13 +136,13 @@ impl Pipeline {
     /// start, unless they were stopped through the API of a server.
     ///
     /// # Errors
-    /// Returns every [`Problem`] of the definition, or the one that keeps the stream from opening.
-    pub fn create(
+    /// Returns every [`api::Problem`] of the definition, or the one that keeps the stream from opening.
+    pub fn new(
         directory: &Path,
-        definition: Definition,
+        definition: api::Definition,
         kinds: &StageKinds,
-    ) -> Result<Self, Vec<Problem>> {
-        let failed = |error: &dyn std::fmt::Display| vec![Problem::new(error.to_string())];
+    ) -> Result<Self, Vec<api::Problem>> {
+        let failed = |error: &dyn std::fmt::Display| vec![api::Problem::new(error.to_string())];
         let options = Self::stream_options(&definition, kinds)?;
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
         let pipeline = Self::with_stream(directory, definition, kinds, stream)?;
@@ -143,12 +153,12 @@ impl Pipeline {
     /// Creates a pipeline for a stream that is open already. Its stages don't start.
     pub(crate) fn with_stream(
         directory: &Path,
-        definition: Definition,
+        definition: api::Definition,
         kinds: &StageKinds,
         stream: Stream,
-    ) -> Result<Self, Vec<Problem>> {
+    ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        let failed = |error: &dyn std::fmt::Display| vec![Problem::new(error.to_string())];
+        let failed = |error: &dyn std::fmt::Display| vec![api::Problem::new(error.to_string())];
         let before = read_definition(directory).ok();
         for name in before.iter().flat_map(|before| before.stages.keys()) {
             if plan.flow.graph.stage_named(name).is_none() {
@@ -174,6 +184,7 @@ impl Pipeline {
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
             definition,
+            released: OnceLock::new(),
             stream,
             begin,
             plan,
@@ -186,31 +197,28 @@ impl Pipeline {
 
     /// Returns the options of the stream that such a pipeline has.
     pub(crate) fn stream_options(
-        definition: &Definition,
+        definition: &api::Definition,
         kinds: &StageKinds,
-    ) -> Result<Options, Vec<Problem>> {
+    ) -> Result<Options, Vec<api::Problem>> {
         Plan::new(definition, kinds).map(|plan| stream_options(definition, &plan.flow))
     }
 
-    /// Whether [`create`](Self::create) has left a pipeline in this directory.
+    /// Whether [`new`](Self::new) has left a pipeline in this directory.
     #[must_use]
     pub fn exists(directory: &Path) -> bool {
         directory.join(DEFINITION).is_file()
     }
 
-    /// Opens the pipeline that [`create`](Self::create) has left in this directory.
-    ///
-    /// # Errors
-    /// As [`create`](Self::create), and if there is no pipeline.
-    pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
-        Self::create(directory, read_definition(directory)?, kinds)
+    /// Opens the pipeline that [`new`](Self::new) has left in this directory.
+    pub(crate) fn reopen(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
+        Self::new(directory, read_definition(directory)?, kinds)
     }
 
     /// Checks a definition without creating anything.
     ///
     /// # Errors
-    /// Returns every [`Problem`] of the definition.
-    pub fn check(definition: &Definition, kinds: &StageKinds) -> Result<(), Vec<Problem>> {
+    /// Returns every [`api::Problem`] of the definition.
+    pub fn validate(definition: &api::Definition, kinds: &StageKinds) -> Result<(), Vec<api::Problem>> {
         Plan::new(definition, kinds).map(drop)
     }
 
@@ -229,7 +237,7 @@ impl Pipeline {
 
     /// Returns the definition.
     #[must_use]
-    pub fn definition(&self) -> &Definition {
+    pub fn spec(&self) -> &api::Definition {
         &self.definition
     }
 
@@ -289,24 +297,24 @@ impl Pipeline {
 
     /// Returns the state of the pipeline and of each stage.
     #[must_use]
-    pub fn status(&self) -> PipelineStatus {
+    pub fn report(&self) -> api::PipelineStatus {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
-            Some(_) => PipelineState::Unavailable,
+            Some(_) => api::PipelineState::Unavailable,
             // Stages that never ran here are those of a standby, or were stopped before.
             None if self.stages.is_stopped().unwrap_or_else(|| self.is_stop_saved()) => {
-                PipelineState::Stopped
+                api::PipelineState::Stopped
             }
-            None => PipelineState::Running,
+            None => api::PipelineState::Running,
         };
-        PipelineStatus {
+        build!(api::PipelineStatus {
             name: self.definition.name.clone(),
             state,
             events: self.stream.committed().unsigned_abs(),
             stages: self.stages.status(&self.stream),
             inputs: self.inputs.status(),
             problem: unavailable,
-        }
+        })
     }
 
     /// Returns how long each stage's events have taken since the last call, in the order of the status.
@@ -317,10 +325,10 @@ impl Pipeline {
     /// Returns the stages and their order.
     #[must_use]
     pub fn topology(&self) -> Topology {
-        Topology::new(&self.definition, &self.plan.flow)
+        topology::topology(&self.definition, &self.plan.flow)
     }
 
-    /// Starts the stages that don't run. [`create`](Self::create) has already done so.
+    /// Starts the stages that don't run. [`new`](Self::new) has already done so.
     pub fn start(&self) {
         self.inputs.start(&self.stream);
         self.stages.start(&self.stream);
@@ -371,10 +379,7 @@ impl Pipeline {
     }
 
     /// Removes the pipeline with all its events. A stuck stage doesn't prevent that.
-    ///
-    /// # Errors
-    /// Returns a [`Problem`] if the files can't be removed.
-    pub fn delete(&self) -> Result<(), Problem> {
+    pub(crate) fn remove(&self) -> Result<(), api::Problem> {
         self.inputs.stop();
         self.stages.stop(Duration::ZERO);
         self.stream.clone().close();
@@ -383,7 +388,7 @@ impl Pipeline {
 }
 
 /// Removes the directory of a pipeline that somebody has deleted, if it is there.
-pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
+pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
     let if_there = |result: std::io::Result<()>| match result {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -396,7 +401,7 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     let result = if_there(fs::remove_file(directory.join(DEFINITION)))
         .and_then(|()| if_there(fs::rename(directory, &removed)))
         .and_then(|()| if_there(fs::remove_dir_all(&removed)));
-    result.map_err(|error| Problem::new(format!("cannot remove {}: {error}", directory.display())))
+    result.map_err(|error| api::Problem::new(format!("cannot remove {}: {error}", directory.display())))
 }
 
 /// Tells the stages to end, but doesn't wait for them: one may be stuck.
@@ -407,7 +412,7 @@ impl Drop for Pipeline {
 }
 
 /// Finds stages in the examples that the pipeline doesn't have.
-fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
+fn example_problems(definition: &api::Definition, flow: &Flow) -> Vec<api::Problem> {
     let mut problems = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
         let passes = example.passes.keys().map(|stage| (stage, "passes"));
@@ -416,7 +421,7 @@ fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
                 continue;
             }
             let names: Vec<_> = flow.names().map(|name| format!("`{name}`")).collect();
-            let problem = Problem::new(format!("there is no stage `{}`", stage.escape_debug()));
+            let problem = api::Problem::new(format!("there is no stage `{}`", stage.escape_debug()));
             let help = format!("the stages are {}", names.join(", "));
             problems.push(problem.at(format!("/examples/{index}/{key}/{stage}")).help(help));
         }
@@ -424,12 +429,12 @@ fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
     problems
 }
 
-fn stream_options(definition: &Definition, flow: &Flow) -> Options {
+fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
     let mut options = Options::new()
         .ring(definition.size.unwrap_or(definition::SIZE))
-        .wait(definition.wait_strategy.unwrap_or_default());
+        .wait(definition.wait_strategy.unwrap_or_default().into());
     if let Some(keep) = definition.retention {
-        options = options.keep(keep.0);
+        options = options.keep(Keep::from(keep).0);
     }
     if let Some(size) = definition.max_event {
         options = options.max_event(size.0 as usize);
@@ -440,20 +445,20 @@ fn stream_options(definition: &Definition, flow: &Flow) -> Options {
     options
 }
 
-pub(crate) fn read_definition(directory: &Path) -> Result<Definition, Vec<Problem>> {
+pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let document = disruptor_engine::config::Document::open(directory.join(DEFINITION));
     document.and_then(|document| document.get()).map_err(|error| {
         // This isn't a file that the user has written, so the place belongs to the reason.
-        let named = |problem: Problem| {
+        let named = |problem| {
             let text = Problem { help: None, ..problem }.to_string();
             let help = "correct or restore this file, or let the server's user own it; the events beside it are whole";
-            Problem::new(text).help(help)
+            api::Problem::new(text).help(help)
         };
         error.problems.into_iter().map(named).collect()
     })
 }
 
-fn write_definition(directory: &Path, definition: &Definition) -> std::io::Result<()> {
+fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
     replace_file(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes())
 }
 

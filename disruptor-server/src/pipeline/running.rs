@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{Definition, StageStatus, build};
 use disruptor_engine::{Start, Stopper, Stream};
 
-use super::definition::Definition;
 use super::flow::{JOURNAL, REPLICATE};
 use super::worker::{Latency, Progress, Worker};
-use super::{Plan, StageKinds, StageStatus};
+use super::{Plan, StageKinds};
 use crate::stages::handler::Recipe;
 use crate::stages::view::View;
 use crate::stages::{self, Context};
@@ -145,7 +145,7 @@ impl Stages {
             let count = |count: fn(&Progress) -> &std::sync::atomic::AtomicU64| {
                 progress.map_or(0, |progress| count(progress).load(Ordering::Relaxed))
             };
-            StageStatus {
+            build!(StageStatus {
                 name: stage.name.clone(),
                 kind: stage.kind.clone(),
                 position: own,
@@ -157,7 +157,7 @@ impl Stages {
                 last_error: progress.and_then(|progress| progress.last_error()),
                 latency: progress.and_then(|progress| progress.latency()).map(|time| time.as_secs_f64()),
                 busy_for: progress.and_then(|progress| progress.busy_for()).map(|time| time.as_secs_f64()),
-            }
+            })
         };
         self.stages.iter().map(status).collect()
     }

@@ -4,12 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use disruptor_api::{ByteSize, Secret, TimeSpan};
 use disruptor_cluster::{Access, hide_login, membership};
-use disruptor_engine::config::{ByteSize, TimeSpan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::pipeline::Secret;
 
 /// Declares the keys of `server.cluster` once for three types. Programs build a [`ClusterSettings`] by naming
 /// its fields, so it can't get more; and serde's `flatten` would lose the places of mistakes.

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use disruptor_engine::config::Problem;
+use disruptor_api::{Problem, Secret};
 
-use super::api::Secret;
 use super::targets::Origin;
 use super::view::PureStage;
 use super::{Environment, Permissions};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use disruptor_api::Secret;
 use disruptor_engine::{BoxError, Event};
 
-use super::api::Secret;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Kind};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use disruptor_api::{ExecStage, Secret};
 use disruptor_engine::{Event, Outcome, Sequence};
 use serde::Deserialize;
 
-use super::api::{ExecStage, Secret};
 use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::process::{Program, Trouble};

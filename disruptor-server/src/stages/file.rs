@@ -8,9 +8,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
+use disruptor_api::{FileStage, Secret};
 use disruptor_engine::{Event, Sequence};
 
-use super::api::{FileStage, Secret};
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};

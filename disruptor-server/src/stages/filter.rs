@@ -1,9 +1,9 @@
 //! The stages `filter` and `map`. Their thread tries each event, counts, and finds those that fail. Later
 //! stages and readers then apply the same filters again.
 
+use disruptor_api::Secret;
 use disruptor_engine::Event;
 
-use super::api::Secret;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, View};
 use super::{Check, Context, Kind};

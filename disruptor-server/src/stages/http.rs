@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use disruptor_api::{HttpStage, Secret};
 use disruptor_engine::{Event, Sequence};
 use ureq::http::{HeaderName, HeaderValue, StatusCode, Uri};
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Error};
 
-use super::api::{HttpStage, Secret};
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions, pointer};

@@ -30,20 +30,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use disruptor_engine::config::Problem;
-
 use check::Check;
 pub(crate) use custom::Registry;
 pub use custom::{Stage, Verdict};
 pub(crate) use deliveries::Delivery;
+use disruptor_api::{Definition, Problem, Secret, StageDefinition};
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
 pub(crate) use permissions::Permissions;
 use view::PureStage;
-
-use crate::pipeline as api;
-use api::{Definition, Secret, StageDefinition};
 
 /// The size at which a batch takes no more events.
 const MAX_BATCH_BYTES: usize = 4 << 20;
@@ -73,6 +69,8 @@ trait Kind<'a> {
 
 /// Returns the kind of a stage. This is the only match on [`StageDefinition`].
 fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
+    // The lint fails when a variant is missing.
+    #[deny(clippy::wildcard_enum_match_arm)]
     match stage {
         StageDefinition::Filter(text) => Box::new(filter::Filter { text, is_map: false }),
         StageDefinition::Map(text) => Box::new(filter::Filter { text, is_map: true }),
@@ -82,6 +80,7 @@ fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
         StageDefinition::Route(stage) => Box::new(stage),
         StageDefinition::Exec(stage) => Box::new(stage),
         StageDefinition::Own(name) => Box::new(custom::Custom(name)),
+        _ => unreachable!("the server has every kind of stage that its API has"),
     }
 }
 

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::{Client, ConnectOptions, HeaderMap, Subscriber, jetstream};
 use bytes::Bytes;
+use disruptor_api::{NatsStage, Secret};
 use disruptor_engine::{Event, Sequence};
 use futures_util::StreamExt;
 use tokio::runtime::Runtime;
 use ureq::http::Uri;
 
-use super::api::{NatsStage, Secret};
 use super::deliveries::delivery_id;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use disruptor_api::{Definition, Problem};
 use disruptor_engine::Sequence;
-use disruptor_engine::config::{Problem, closest};
+use disruptor_engine::config::closest;
 
-use super::{Definition, Delivery, targets};
+use super::{Delivery, targets};
 use crate::inlet::{Inlet, InletError};
 
 /// All pipelines that were created with the same `StageKinds`.

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use disruptor_api::{RouteStage, Secret};
 use disruptor_engine::Event;
 
-use super::api::{RouteStage, Secret};
 use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, PureStage, View};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 
-use disruptor_engine::config::Problem;
+use disruptor_api::Problem;
 use ipnet::IpNet;
 use ureq::http::Uri;
 use ureq::http::uri::Authority;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use disruptor_engine::config::Problem;
+use disruptor_api::Problem;
 use disruptor_engine::{ConsumeError, Consumer, Event, Sequence};
 use jaq_json::Val;
 use serde::de::IgnoredAny;

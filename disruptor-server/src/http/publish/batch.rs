@@ -4,8 +4,9 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use disruptor_api::Published;
 
-use super::{OtherResponses, PublishHeaders, PublishQuery, Published, publish_to};
+use super::{OtherResponses, PublishHeaders, PublishQuery, publish_to};
 use crate::http::problem::Failure;
 use crate::http::{Path, Query, Shared};
 

@@ -11,9 +11,10 @@ use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use disruptor_api::{Outcome as StageOutcome, Published, build};
 use disruptor_engine::{Outcome, Receipt};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find};
@@ -79,45 +80,6 @@ struct PublishHeaders {
         pattern = "^[!-~]+$"
     )]
     idempotency_key: Option<String>,
-}
-
-/// The answer when all events are on the disk.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
-pub(super) struct Published {
-    /// The sequence of the last event. If the request was an empty array, that of the last one before.
-    #[schema(example = 41)]
-    pub(super) sequence: i64,
-    /// The number of events in the request.
-    #[schema(example = 1)]
-    pub(super) events: u64,
-    /// True if the events were already there, from an earlier request with the same `Idempotency-Key`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) duplicate: bool,
-    /// What the stage did with the event, if the request asked for that.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) outcome: Option<StageOutcome>,
-    /// Why the stage refused the event, or which earlier one did.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) reason: Option<String>,
-    /// Something to improve in the request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) hint: Option<&'static str>,
-}
-
-/// What a stage did with an event.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum StageOutcome {
-    /// It handled the event.
-    Handled,
-    /// It refused the event, so later stages don't get it.
-    Rejected,
-    /// It failed, and the event is now a dead letter.
-    Dead,
-    /// An earlier stage kept the event from it.
-    Withheld,
-    /// It hasn't handled the event in time, but still will.
-    Pending,
 }
 
 /// The longest time that a request waits until its events have copies on other servers.
@@ -224,7 +186,7 @@ impl Envelope {
 /// Waits until an event is committed. Copies on other servers can take any time, and then clients do better to
 /// ask again.
 async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
-    if !hosted.pipeline.definition().is_replicated() {
+    if !hosted.pipeline.spec().is_replicated() {
         return Ok(receipt.committed().await?);
     }
     match tokio::time::timeout(LONGEST_COMMIT, receipt.committed()).await {
@@ -358,17 +320,16 @@ async fn store(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<
     let turn = take_turn(hosted)?;
     if events.len() == 0 {
         let sequence = hosted.pipeline.stream().committed() - 1;
-        return Ok(Published { sequence, ..Published::default() });
+        return Ok(build!(Published { sequence }));
     }
     let (receipt, sequence) = envelope.publish_all(hosted, events).await?;
     drop(turn);
-    let mut published = Published {
+    let mut published = build!(Published {
         sequence,
         events: events.len() as u64,
         duplicate: !receipt.is_new(),
-        hint: events.hint,
-        ..Published::default()
-    };
+        hint: events.hint.map(str::to_owned)
+    });
     if let Some(stage) = until {
         let outcome =
             tokio::time::timeout(Duration::from_secs_f64(timeout), hosted.pipeline.outcome(&receipt, stage));

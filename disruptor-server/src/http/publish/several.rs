@@ -10,10 +10,11 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
+use disruptor_api::{Published, build};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{Envelope, PublishHeaders, PublishQuery, Published, read_all, store};
+use super::{Envelope, PublishHeaders, PublishQuery, read_all, store};
 use crate::http::forward::{Caller, Leader};
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Shared, find};
@@ -75,7 +76,8 @@ pub(in crate::http) async fn publish_to_several(
             Target::Leader(leader) => {
                 let response = leader.forward(&app, caller, request(&pipeline, &headers, text));
                 let published = async { read_response(&pipeline, response.await?).await }.await;
-                published.map(|published| Published { hint: events.hint, ..published })
+                published
+                    .map(|published| build!(Published { hint: events.hint.map(str::to_owned), ..published }))
             }
         };
         let published = published.map_err(|failure| failure.stored_before(stored))?;
@@ -124,7 +126,7 @@ async fn read_response(pipeline: &str, response: Response) -> Result<Published, 
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     match serde_json::from_slice(&body) {
         Ok(LeaderResponse::Published { sequence, events, duplicate }) => {
-            Ok(Published { sequence, events, duplicate, ..Published::default() })
+            Ok(build!(Published { sequence, events, duplicate }))
         }
         Ok(LeaderResponse::Refused { detail, help, stored }) => {
             let mut failure = Failure::new(head.status, format!("at the leader of `{pipeline}`: {detail}"));

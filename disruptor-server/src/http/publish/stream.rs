@@ -8,13 +8,14 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use disruptor_api::{Published, build};
 use disruptor_engine::Receipt;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use http_body_util::BodyExt;
 use tokio::sync::{mpsc, watch};
 
-use super::{Envelope, Published, committed};
+use super::{Envelope, committed};
 use crate::http::problem::{Failure, json};
 use crate::pipelines::Hosted;
 use crate::text::{Lines, no_event};
@@ -39,7 +40,7 @@ struct Progress {
 
 impl Progress {
     fn to_line(&self) -> String {
-        let published = Published { sequence: self.sequence, events: self.events, ..Published::default() };
+        let published = build!(Published { sequence: self.sequence, events: self.events });
         let line = match &self.end {
             Some(Err(failure)) => return failure.clone().stored(self.events).to_line(),
             _ => serde_json::to_string(&published),
@@ -68,7 +69,7 @@ pub(super) async fn publish_lines(
             _ if progress.events == 0 => Err(no_event().into()),
             _ => Ok(json(
                 StatusCode::OK,
-                &Published { sequence: progress.sequence, events: progress.events, ..Published::default() },
+                &build!(Published { sequence: progress.sequence, events: progress.events }),
             )),
         };
     }

@@ -14,9 +14,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_engine::{ConsumeError, Sequence, Start};
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::sync::watch;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::IntoParams;
 
 use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
@@ -65,32 +64,6 @@ struct ReadHeaders {
     last_event_id: Option<i64>,
 }
 
-/// An event as clients read it.
-#[derive(ToSchema)]
-#[expect(dead_code, reason = "this is only the schema of what `lines` writes")]
-pub(super) struct ReadEvent {
-    /// Its place in the order of all events.
-    #[schema(example = 41)]
-    sequence: i64,
-    /// When it was published.
-    #[schema(example = "2026-12-20T21:39:00.123456789Z")]
-    time: String,
-    /// What it is about.
-    key: Option<String>,
-    /// Its `Idempotency-Key`.
-    id: Option<String>,
-    /// Its kind.
-    kind: Option<String>,
-    /// What it belongs to.
-    correlation: Option<String>,
-    /// The event that caused it.
-    causation: Option<String>,
-    /// The version of the data's format.
-    version: Option<u32>,
-    /// What was published: JSON, another text as a string, or other bytes as `{"base64": "…"}`.
-    data: Value,
-}
-
 /// Read events
 ///
 /// Each line is an event. With `Accept: text/event-stream` they come as server-sent events, and as messages
@@ -107,7 +80,7 @@ pub(super) struct ReadEvent {
     ),
     responses(
         (status = 200, description = "The events", content(
-            (ReadEvent = "application/x-ndjson"),
+            (disruptor_api::Event = "application/x-ndjson"),
             (String = "text/event-stream"),
         )),
         (

@@ -7,85 +7,13 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use disruptor_api::{Alert, AlertKind, AlertLevel, PipelineState, PipelineStatus, build};
 
 use crate::letters::OpenLetters;
 use crate::observe::history::Trend;
 use crate::observe::outages::{CLUSTER, Outages};
-use crate::pipeline::{PipelineState, PipelineStatus};
 use crate::util::lock;
 use rules::{Finding, Situation};
-
-/// Something that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Alert {
-    /// How bad it is.
-    pub level: AlertLevel,
-    /// What it is.
-    pub kind: AlertKind,
-    /// The pipeline, unless it is about the server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "orders")]
-    pub pipeline: Option<String>,
-    /// The stage or the input, if it is about one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "notify")]
-    pub stage: Option<String>,
-    /// The sequence of the event that the stage is at.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub event: Option<u64>,
-    /// The number of events that it concerns.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub events: Option<u64>,
-    /// What is wrong.
-    #[schema(example = "notify can't go on at event 41: the target refuses connections")]
-    pub text: String,
-    /// What to do about it.
-    #[schema(example = "See whether its target works. The stage tries again, and no event is lost.")]
-    pub help: String,
-    /// Since when, as far as the server knows.
-    #[schema(example = "2026-12-20T21:39:00Z")]
-    pub since: String,
-}
-
-/// How bad something is. The worst comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum AlertLevel {
-    /// Events aren't taken or aren't handled.
-    Critical,
-    /// It can become worse, or somebody has to look at it.
-    Warning,
-}
-
-/// What is wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum AlertKind {
-    /// A pipeline takes no events.
-    Unavailable,
-    /// The disk is nearly full.
-    Disk,
-    /// A stage has been handling one event for a long time.
-    Stuck,
-    /// A stage doesn't get on, although events wait for it.
-    NoProgress,
-    /// More events wait for a stage than it handles in ten seconds.
-    Backlog,
-    /// An input waits for a remedy, or has stopped.
-    Input,
-    /// Somebody has stopped the stages.
-    Stopped,
-    /// A replicated pipeline takes no events, or one of its replicas needs attention.
-    Replication,
-    /// Other servers of the cluster don't answer.
-    ServerDown,
-    /// This server can't reach a part of the cluster, or that is less safe than it should be.
-    Cluster,
-    /// A stage has given up on events, and nobody has dealt with them.
-    DeadLetters,
-}
 
 /// The room on a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -203,7 +131,7 @@ impl Alerts {
                 let (kind, pipeline, stage) = subject;
                 let Finding { level, text, help, event, events, .. } = finding;
                 let since = humantime::format_rfc3339_seconds(since).to_string();
-                Alert { level, kind, pipeline, stage, event, events, text, help, since }
+                build!(Alert { level, kind, pipeline, stage, event, events, text, help, since })
             })
             .collect();
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
@@ -217,10 +145,10 @@ mod tests {
 
     use super::*;
     use crate::observe::outages::{Cause, Outage};
-    use crate::pipeline::StageStatus;
+    use disruptor_api::StageStatus;
 
     fn stage(position: u64, waiting: u64) -> StageStatus {
-        StageStatus {
+        build!(StageStatus {
             name: "notify".to_owned(),
             kind: "http".to_owned(),
             position,
@@ -232,18 +160,18 @@ mod tests {
             last_error: None,
             latency: None,
             busy_for: None,
-        }
+        })
     }
 
     fn observed(stage: StageStatus) -> Observed {
-        let pipeline = PipelineStatus {
+        let pipeline = build!(PipelineStatus {
             name: "orders".to_owned(),
             state: PipelineState::Running,
             events: 100,
             stages: vec![stage],
             inputs: Vec::new(),
             problem: None,
-        };
+        });
         Observed { pipelines: vec![pipeline], ..Observed::default() }
     }
 
@@ -260,7 +188,8 @@ mod tests {
     #[test]
     fn a_stage_that_does_not_move_is_reported_until_it_does() {
         let alerts = Alerts::default();
-        let stopped = observed(StageStatus { last_error: Some("refused".to_owned()), ..stage(41, 3) });
+        let stopped =
+            observed(build!(StageStatus { last_error: Some("refused".to_owned()), ..stage(41, 3) }));
         assert_eq!(alerts.find(&stopped, at(0)), []);
         assert_eq!(alerts.find(&stopped, at(9)), []);
         let (warning, critical) = (alerts.find(&stopped, at(10)), alerts.find(&stopped, at(60)));
@@ -277,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_stage_that_is_busy_with_one_event_is_stuck_since_it_began() {
-        let busy = StageStatus { busy_for: Some(70.0), ..stage(41, 3) };
+        let busy = build!(StageStatus { busy_for: Some(70.0), ..stage(41, 3) });
         let alerts = Alerts::default().find(&observed(busy), at(100));
         assert_eq!(only(&alerts), (AlertKind::Stuck, AlertLevel::Critical, "2027-01-15T08:00:30Z"));
         assert_eq!(alerts[0].event, Some(41));

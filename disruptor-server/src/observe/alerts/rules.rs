@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use super::{AlertKind, AlertLevel, OpenLetters, Space};
-use crate::input::{InputState, InputStatus};
+use disruptor_api::{AlertKind, AlertLevel, InputState, InputStatus, StageStatus};
+
+use super::{OpenLetters, Space};
 use crate::observe::history::Trend;
 use crate::observe::outages::{Cause, Outage};
-use crate::pipeline::StageStatus;
 
 /// A stage that handles one event for this long is reported.
 const BUSY: Duration = Duration::from_secs(10);
@@ -98,10 +98,10 @@ pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
 }
 
 pub(super) fn input(input: &InputStatus) -> Option<Finding> {
-    let (state, help) = match input.state {
+    let (state, help) = match input.state() {
         InputState::Waiting => ("waits", "Remove the cause. The input then goes on where it was."),
         InputState::Failed => ("has stopped", "Correct the cause, and restart the server."),
-        InputState::Running | InputState::Ended => return None,
+        _ => return None,
     };
     let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
     Some(Finding::new(AlertLevel::Critical, format!("The input {} {state}: {reason}", input.name), help))

@@ -13,8 +13,8 @@ mod store;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::pipeline::{Latency, PipelineStatus};
-pub(crate) use report::{PipelineHistory, ServerHistory, Span};
+use crate::pipeline::Latency;
+use disruptor_api::PipelineStatus;
 use series::{Point, Series, rounded};
 
 /// The time between two points of the last hour, in seconds.
@@ -157,11 +157,13 @@ fn time_of(seconds: u64) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
+    use disruptor_api::{Span, build};
+
     use super::*;
-    use crate::pipeline::{PipelineState, StageStatus};
+    use disruptor_api::{PipelineState, StageStatus};
 
     fn status(events: u64, position: u64, failed: u64) -> (PipelineStatus, Vec<Option<Latency>>) {
-        let stage = StageStatus {
+        let stage = build!(StageStatus {
             name: "notify".to_owned(),
             kind: "http".to_owned(),
             position,
@@ -173,15 +175,15 @@ mod tests {
             last_error: None,
             latency: None,
             busy_for: None,
-        };
-        let status = PipelineStatus {
+        });
+        let status = build!(PipelineStatus {
             name: "orders".to_owned(),
             state: PipelineState::Running,
             events,
             stages: vec![stage],
             inputs: Vec::new(),
             problem: None,
-        };
+        });
         (status, vec![Some(Latency { p50: 0.001, p99: 0.25 })])
     }
 

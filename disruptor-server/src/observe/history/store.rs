@@ -91,7 +91,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::history::Span;
+    use disruptor_api::Span;
 
     #[test]
     fn a_saved_history_is_the_same_after_a_restart_and_damaged_lines_are_left_out() {

@@ -1,26 +1,27 @@
-//! What a definition says about a stage, and what it keeps secret.
+//! The kinds of stages and their options.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
-use disruptor_engine::config::{ByteSize, TimeSpan};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize, Serializer};
-use utoipa::ToSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-/// What a secret looks like when a definition is shown.
-pub(super) const HIDDEN: &str = "***";
+use crate::defaults::with_defaults;
+use crate::secret::Secret;
+use crate::units::{ByteSize, TimeSpan};
 
 /// What a stage does.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum StageDefinition {
     /// Lets an event pass if this jq filter returns something other than `false` and `null`.
-    #[schema(example = ".amount > 0")]
+    #[cfg_attr(feature = "utoipa", schema(example = ".amount > 0"))]
     Filter(String),
     /// Changes events with this jq filter, for the stages behind it. An event without a result doesn't pass.
-    #[schema(example = "del(.card)")]
+    #[cfg_attr(feature = "utoipa", schema(example = "del(.card)"))]
     Map(String),
     /// Writes events to files, a line of JSON for each.
     File(FileStage),
@@ -37,15 +38,18 @@ pub enum StageDefinition {
 }
 
 /// Writes events to files, a line of JSON for each.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
 pub struct FileStage {
     /// The directory. The operator must have allowed it. The default is a directory of the pipeline.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = "/srv/archive/orders")]
+    #[cfg_attr(feature = "utoipa", schema(example = "/srv/archive/orders"))]
     pub directory: Option<String>,
     /// The size at which a new file begins. The default is 64 MiB.
-    #[schema(value_type = String, example = "64 MiB")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "64 MiB"))]
     pub rotate: ByteSize,
     /// The number of files that are kept. By default all are.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,89 +63,114 @@ impl Default for FileStage {
 }
 
 /// Sends events to a web address with POST.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct HttpStage {
     /// The address. The operator must have allowed it.
-    #[schema(example = "https://hooks.example.com/orders")]
+    #[cfg_attr(feature = "utoipa", schema(example = "https://hooks.example.com/orders"))]
     pub url: String,
     /// Headers to send, such as `authorization`. Their values are never shown.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(value_type = BTreeMap<String, String>)]
+    #[cfg_attr(feature = "utoipa", schema(value_type = BTreeMap<String, String>))]
     pub headers: BTreeMap<String, Secret>,
     /// The most events in a request. With 1, which is the default, the request is the event's data. With
     /// more, it has a line of JSON for each event.
     #[serde(default = "one")]
-    #[schema(minimum = 1, maximum = 10000, default = 1)]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,
     /// How long a request may take. The default is 10 s.
     #[serde(default = "ten_seconds")]
-    #[schema(value_type = String, example = "10 s")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
     /// How often an event is sent before it becomes a dead letter. The default is 10. Only answers count:
     /// while the target can't be reached, the stage waits.
     #[serde(default = "ten")]
-    #[schema(minimum = 1, default = 10)]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, default = 10))]
     pub attempts: u32,
     /// The longest pause between two attempts. The first is 100 ms, and each is twice as long as the one
     /// before. The default is 1 min.
     #[serde(default = "one_minute")]
-    #[schema(value_type = String, example = "1 min")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "1 min"))]
     pub longest_pause: TimeSpan,
 }
 
+impl HttpStage {
+    /// Creates a stage with the default options.
+    #[must_use]
+    pub fn new(url: impl Into<String>) -> Self {
+        with_defaults(json!({ "url": url.into() }))
+    }
+}
+
 /// Publishes events to NATS. Each message has the event's data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct NatsStage {
     /// The server: `nats://HOST:PORT`, or `tls://HOST:PORT`. The operator must have allowed it.
-    #[schema(example = "nats://127.0.0.1:4222")]
+    #[cfg_attr(feature = "utoipa", schema(example = "nats://127.0.0.1:4222"))]
     pub url: String,
     /// The subject.
-    #[schema(example = "orders.new")]
+    #[cfg_attr(feature = "utoipa", schema(example = "orders.new"))]
     pub subject: String,
     /// Whether a stream of JetStream takes the messages. It then acknowledges each, and leaves out those that
     /// come again after a crash.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(default = false)]
+    #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub jetstream: bool,
     /// The token, if the server wants one. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub token: Option<Secret>,
     /// The name of the user, if the server wants one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The user's password. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub password: Option<Secret>,
     /// The most messages that are sent before the stage waits for the server. The default is 256.
     #[serde(default = "many")]
-    #[schema(minimum = 1, maximum = 10000, default = 256)]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 256))]
     pub batch: u32,
     /// How long the server may take to connect, and to confirm messages. The default is 10 s.
     #[serde(default = "ten_seconds")]
-    #[schema(value_type = String, example = "10 s")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
 }
 
+impl NatsStage {
+    /// Creates a stage with the default options.
+    #[must_use]
+    pub fn new(url: impl Into<String>, subject: impl Into<String>) -> Self {
+        with_defaults(json!({ "url": url.into(), "subject": subject.into() }))
+    }
+}
+
 /// Publishes events to other pipelines of the server. Each event arrives once, also after a crash.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
 pub struct RouteStage {
     /// The pipeline that gets the events. With `cases`, it gets those that fit none; without it, they stay
     /// here.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = "large-orders")]
+    #[cfg_attr(feature = "utoipa", schema(example = "large-orders"))]
     pub to: Option<String>,
     /// Only events for which this jq filter returns something other than `false` and `null` are published.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = ".amount > 1000")]
+    #[cfg_attr(feature = "utoipa", schema(example = ".amount > 1000"))]
     pub when: Option<String>,
     /// A jq filter whose result is looked up in `cases`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = ".region")]
+    #[cfg_attr(feature = "utoipa", schema(example = ".region"))]
     pub by: Option<String>,
     /// The pipeline for each result of `by`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -150,32 +179,43 @@ pub struct RouteStage {
 
 /// Gives events to a program. It reads a line for each event from its standard input, and answers with a line
 /// on its standard output.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ExecStage {
     /// The name under which the operator allows the program: a key of `allow.programs`.
-    #[schema(example = "score")]
+    #[cfg_attr(feature = "utoipa", schema(example = "score"))]
     pub program: String,
     /// The pipeline that gets the answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "scores")]
+    #[cfg_attr(feature = "utoipa", schema(example = "scores"))]
     pub to: Option<String>,
     /// Whether lines have the event's sequence, time and key around the data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[schema(default = false)]
+    #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub envelope: bool,
     /// The most events that the program gets before it has answered. The default is 1.
     #[serde(default = "one")]
-    #[schema(minimum = 1, maximum = 10000, default = 1)]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,
     /// How long the program may take for an answer. It is then started again. The default is 10 s.
     #[serde(default = "ten_seconds")]
-    #[schema(value_type = String, example = "10 s")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
     /// How often an event may end the program before it becomes a dead letter. The default is 5.
     #[serde(default = "five")]
-    #[schema(minimum = 1, default = 5)]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, default = 5))]
     pub attempts: u32,
+}
+
+impl ExecStage {
+    /// Creates a stage with the default options.
+    #[must_use]
+    pub fn new(program: impl Into<String>) -> Self {
+        with_defaults(json!({ "program": program.into() }))
+    }
 }
 
 fn one() -> u32 {
@@ -200,32 +240,4 @@ fn ten_seconds() -> TimeSpan {
 
 fn one_minute() -> TimeSpan {
     TimeSpan(Duration::from_secs(60))
-}
-
-/// A text that is never shown: it prints and serializes as `***`.
-#[derive(Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-pub struct Secret(String);
-
-impl Secret {
-    pub(crate) fn reveal(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<&str> for Secret {
-    fn from(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(HIDDEN)
-    }
-}
-
-impl Serialize for Secret {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(HIDDEN)
-    }
 }

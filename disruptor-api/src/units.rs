@@ -1,15 +1,11 @@
 //! Durations, sizes and lists of cores, as people write them.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
-
-use crate::Retention;
 
 /// A duration with its unit: `"10 ms"`, `"1.5 s"`, `"1 h 30 min"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +30,16 @@ pub enum Cores {
 
 /// Which events are kept: `"all"`, those of a time such as `"7 days"`, or a size such as `"10 GiB"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Keep(pub Retention);
+#[non_exhaustive]
+pub enum Retention {
+    /// All events.
+    #[default]
+    All,
+    /// The events of this last period.
+    Age(Duration),
+    /// The last events, up to this number of bytes.
+    Size(u64),
+}
 
 /// Names of a unit with its size in the smallest one. Values are written with the first name.
 type Unit = (&'static [&'static str], u64);
@@ -64,12 +69,11 @@ const SIZES: &[Unit] = &[
 
 const TIMES_HELP: &str = "the units are ns, µs, ms, s, min, h and days, as in \"10 ms\"";
 const SIZES_HELP: &str = "the units are B, KiB, MiB, GiB and TiB, or kB, MB, GB and TB for powers of 1,000, \
-as \
-                          in \"64 MiB\"";
+                          as in \"64 MiB\"";
 const CORES_HELP: &str = "write cores as in \"0-3,8\"";
 
 /// The most cores that a list can have. Linux supports fewer.
-const MOST_CORES: usize = 1 << 16;
+const MAX_CORES: usize = 1 << 16;
 
 /// Adds up numbers with units. Returns what is wrong otherwise.
 fn parse(text: &str, units: &[Unit], what: &str, help: &str) -> Result<u64, String> {
@@ -171,7 +175,7 @@ impl FromStr for CoreList {
             let (Ok(first), Ok(last)) = (first.trim().parse::<usize>(), last.trim().parse::<usize>()) else {
                 return Err(format!("{text:?} is not a list of cores\nhelp: {CORES_HELP}"));
             };
-            if first > last || last >= MOST_CORES {
+            if first > last || last >= MAX_CORES {
                 return Err(format!("`{}` is not a range of cores\nhelp: {CORES_HELP}", range.trim()));
             }
             cores.extend(first..=last);
@@ -201,32 +205,31 @@ impl fmt::Display for CoreList {
     }
 }
 
-impl FromStr for Keep {
+impl FromStr for Retention {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim() == "all" {
-            return Ok(Self(Retention::All));
+            return Ok(Self::All);
         }
         let is_number = text.trim().parse::<f64>().is_ok();
         match (text.parse::<TimeSpan>(), text.parse::<ByteSize>()) {
-            (Ok(TimeSpan(time)), _) if !is_number => Ok(Self(Retention::Age(time))),
-            (_, Ok(ByteSize(size))) if !is_number => Ok(Self(Retention::Size(size))),
+            (Ok(TimeSpan(time)), _) if !is_number => Ok(Self::Age(time)),
+            (_, Ok(ByteSize(size))) if !is_number => Ok(Self::Size(size)),
             _ => Err(format!(
                 "{text:?} says neither a time nor a size\nhelp: write \"all\", a time such as \"7 days\", \
-                or a size \
-                 such as \"10 GiB\""
+                 or a size such as \"10 GiB\""
             )),
         }
     }
 }
 
-impl fmt::Display for Keep {
+impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Retention::Age(time) => TimeSpan(time).fmt(f),
-            Retention::Size(size) => ByteSize(size).fmt(f),
-            _ => f.write_str("all"),
+        match *self {
+            Self::Age(time) => TimeSpan(time).fmt(f),
+            Self::Size(size) => ByteSize(size).fmt(f),
+            Self::All => f.write_str("all"),
         }
     }
 }
@@ -241,73 +244,59 @@ impl fmt::Display for Cores {
 }
 
 macro_rules! as_text {
-    ($name:ident, $schema:expr) => {
+    ($name:ident, $schema:tt) => {
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_str(self)
             }
         }
 
-        impl JsonSchema for $name {
-            fn schema_name() -> Cow<'static, str> {
+        #[cfg(feature = "schemars")]
+        impl schemars::JsonSchema for $name {
+            fn schema_name() -> std::borrow::Cow<'static, str> {
                 stringify!($name).into()
             }
 
-            fn json_schema(_: &mut SchemaGenerator) -> Schema {
-                $schema
+            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!($schema)
             }
         }
     };
 }
 
-as_text!(
-    TimeSpan,
-    json_schema!({
-        "type": "string",
-        "description": "A duration with its unit: ns, µs, ms, s, min, h or days.",
-        "examples": ["10 ms", "1 h 30 min"],
-    })
-);
-as_text!(
-    ByteSize,
-    json_schema!({
-        "type": ["string", "integer"],
-        "minimum": 0,
-        "description": "A number of bytes, or a size with its unit: KiB, MiB, GiB or TiB.",
-        "examples": ["64 MiB"],
-    })
-);
-as_text!(
-    CoreList,
-    json_schema!({
-        "type": ["string", "integer", "array"],
-        "minimum": 0,
-        "items": {"type": "integer", "minimum": 0},
-        "description": "Cores of the machine, in the format of Linux.",
-        "examples": ["0-3,8"],
-    })
-);
+as_text!(TimeSpan, {
+    "type": "string",
+    "description": "A duration with its unit: ns, µs, ms, s, min, h or days.",
+    "examples": ["10 ms", "1 h 30 min"],
+});
+as_text!(ByteSize, {
+    "type": ["string", "integer"],
+    "minimum": 0,
+    "description": "A number of bytes, or a size with its unit: KiB, MiB, GiB or TiB.",
+    "examples": ["64 MiB"],
+});
+as_text!(CoreList, {
+    "type": ["string", "integer", "array"],
+    "minimum": 0,
+    "items": {"type": "integer", "minimum": 0},
+    "description": "Cores of the machine, in the format of Linux.",
+    "examples": ["0-3,8"],
+});
 
-as_text!(
-    Cores,
-    json_schema!({
-        "type": ["string", "integer", "array"],
-        "minimum": 0,
-        "items": {"type": "integer", "minimum": 0},
-        "description": "`auto`, or cores in the format of Linux.",
-        "examples": ["auto", "2-5"],
-    })
-);
-as_text!(
-    Keep,
-    json_schema!({
-        "type": "string",
-        "description": "\"all\", a time, or a size.",
-        "examples": ["all", "7 days", "10 GiB"],
-    })
-);
+as_text!(Cores, {
+    "type": ["string", "integer", "array"],
+    "minimum": 0,
+    "items": {"type": "integer", "minimum": 0},
+    "description": "`auto`, or cores in the format of Linux.",
+    "examples": ["auto", "2-5"],
+});
+as_text!(Retention, {
+    "type": "string",
+    "description": "\"all\", a time, or a size.",
+    "examples": ["all", "7 days", "10 GiB"],
+});
 
-impl<'de> Deserialize<'de> for Keep {
+impl<'de> Deserialize<'de> for Retention {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
     }
@@ -479,10 +468,10 @@ mod tests {
             ("7 days", Retention::Age(Duration::from_secs(7 * 86_400))),
             ("10 GiB", Retention::Size(10 << 30)),
         ] {
-            let read: Keep = text.parse().expect(text);
-            assert_eq!((read.0, read.to_string().as_str()), (keep, text));
+            let read: Retention = text.parse().expect(text);
+            assert_eq!((read, read.to_string().as_str()), (keep, text));
         }
-        assert!("10".parse::<Keep>().is_err() && "soon".parse::<Keep>().is_err());
+        assert!("10".parse::<Retention>().is_err() && "soon".parse::<Retention>().is_err());
     }
 
     #[test]

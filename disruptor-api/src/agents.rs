@@ -1,0 +1,56 @@
+//! The agents of a program that embeds the server.
+
+use serde::{Deserialize, Serialize};
+
+/// The state of an agent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownAgent))]
+#[non_exhaustive]
+pub struct AgentStatus {
+    /// The agent's name. Workers have a number after it, as in `score_2`.
+    #[cfg_attr(feature = "utoipa", schema(example = "risk"))]
+    pub name: String,
+    /// Whether it takes messages.
+    pub state: AgentState,
+    /// The number of messages that it hasn't handled yet.
+    pub lag: u64,
+    /// The number of messages that it has handled since its start.
+    pub handled: u64,
+    /// How many messages it handled in the last second.
+    pub per_second: u64,
+    /// How often it has failed.
+    pub errors: u64,
+    /// How often it was restarted.
+    pub restarts: u64,
+    /// The number of messages that it gave up on.
+    pub dead: u64,
+    /// How long it has been handling its current message, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub busy_for: Option<f64>,
+    /// The median time that messages took to reach it, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latency: Option<f64>,
+    /// The reason of its last failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+}
+
+/// Whether an agent takes messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownState))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum AgentState {
+    /// It handles messages, or waits for them.
+    #[default]
+    Running,
+    /// It was told to pause.
+    Paused,
+    /// It has failed, and will be restarted.
+    Restarting,
+    /// It has ended.
+    Stopped,
+    /// A value that this version doesn't know. Servers never send it.
+    #[serde(other)]
+    Unknown,
+}

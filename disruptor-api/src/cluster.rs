@@ -1,0 +1,142 @@
+//! A cluster, its servers and its replicated pipelines.
+
+use serde::{Deserialize, Serialize};
+
+/// A cluster, as one of its servers sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct ClusterDetails {
+    /// The name of the responding server.
+    pub node: String,
+    /// The servers.
+    pub members: Vec<MemberDetails>,
+    /// The replicated pipelines.
+    pub pipelines: Vec<ReplicatedPipeline>,
+    /// Why the server can't reach a part of the cluster now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+    /// What works, but is less safe than it should be.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// A server of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MemberDetails {
+    /// The server's name.
+    pub name: String,
+    /// Its gossip address.
+    pub address: String,
+    /// The URL at which clients reach it.
+    pub url: Option<String>,
+    /// Whether it is alive.
+    pub state: MemberState,
+    /// For how many seconds it has been in that state.
+    pub since: u64,
+    /// The version of its program.
+    pub version: String,
+    /// The names of the pipelines that it leads.
+    pub leads: Vec<String>,
+    /// The number of pipelines of which it has a replica.
+    pub copies: usize,
+    /// The total lag of its replicas, in events.
+    pub lag: u64,
+}
+
+/// Whether a server is alive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MemberState {
+    /// It responds.
+    Alive,
+    /// It has missed a probe, and still has time to respond.
+    Suspected,
+    /// It has stopped responding.
+    Down,
+    /// It was shut down, or told to leave.
+    Left,
+    /// A value that this version doesn't know. Servers never send it.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// A replicated pipeline, as the responding server sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = CopyDetails))]
+#[non_exhaustive]
+pub struct ReplicatedPipeline {
+    /// The pipeline's name.
+    pub name: String,
+    /// The name of its leader.
+    pub leader: Option<String>,
+    /// The URL at which clients reach the leader.
+    pub url: Option<String>,
+    /// Increases with each new leader, and when a leader has to resend events.
+    pub epoch: u64,
+    /// The role of the responding server.
+    pub role: ReplicaRole,
+    /// The sequence after the last replicated event.
+    pub next: i64,
+    /// The lag of the responding server's replica, in events.
+    pub lag: u64,
+    /// All replicas, as last reported by gossip.
+    pub copies: Vec<Replica>,
+    /// The servers of which a majority must have an event before `quorum` acknowledges it.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required))]
+    pub voters: Vec<String>,
+    /// Why it accepts no events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// What is wrong although it accepts events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+/// The replica of a pipeline on one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = OtherCopy))]
+#[non_exhaustive]
+pub struct Replica {
+    /// The server's name.
+    pub node: String,
+    /// The replica's role.
+    pub role: ReplicaRole,
+    /// Its lag, in events.
+    pub lag: u64,
+    /// Whether the server is alive.
+    pub state: MemberState,
+}
+
+/// What a replica does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = CopyRole))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ReplicaRole {
+    /// It accepts events and runs the stages.
+    Leader,
+    /// It follows the leader.
+    Standby,
+    /// A value that this version doesn't know. Servers never send it.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// A server to join.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Seed {
+    /// Its gossip address: host and port.
+    #[cfg_attr(feature = "utoipa", schema(example = "10.0.0.2:7946"))]
+    pub seed: String,
+}

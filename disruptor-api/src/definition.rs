@@ -1,0 +1,193 @@
+//! The definition of a pipeline, as a file or a request has it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::error::Problem;
+use crate::inputs::InputDefinition;
+use crate::stages::StageDefinition;
+use crate::units::{ByteSize, Retention};
+
+/// The definition of a pipeline. A name is enough: `{"name": "orders"}` makes a durable stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Definition {
+    /// The pipeline's name: 1 to 100 ASCII letters, digits, `-` and `_`.
+    #[cfg_attr(feature = "utoipa", schema(example = "orders", pattern = "^[A-Za-z0-9_-]{1,100}$"))]
+    pub name: String,
+    /// The order of the stages, in the arrow language of `disruptor!`. With a single stage it can be left
+    /// out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
+    pub flow: Option<String>,
+    /// The stages by name. The flow also has `journal`, which is always there, and may name the kinds of
+    /// stages that the server has of its own.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stages: BTreeMap<String, StageDefinition>,
+    /// What the pipeline reads by itself, besides the events that clients publish: lines from TCP
+    /// connections, and files.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub inputs: BTreeMap<String, InputDefinition>,
+    /// Events with what the stages should make of them. `disruptor test` compares, and servers ignore this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub examples: Vec<Example>,
+    /// The number of slots in the ring, a power of two. That many events can wait for the disk before
+    /// publishers wait. The default is 8192.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = 8192))]
+    pub size: Option<usize>,
+    /// Whether several clients can publish at the same time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub producers: Option<Producers>,
+    /// Whether the servers of a cluster have copies, and whether publishing waits for them. The flow can then
+    /// name the stage `replicate`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consistency: Option<Consistency>,
+    /// How the thread that writes the journal waits for events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_strategy: Option<WaitStrategy>,
+    /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
+    /// hasn't handled are also kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
+    pub retention: Option<Retention>,
+    /// The largest size of an event, such as `1 MiB`, which is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
+    pub max_event: Option<ByteSize>,
+}
+
+impl Definition {
+    /// Creates the definition of a durable stream without stages.
+    #[must_use]
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Fills in the settings that the definition leaves out.
+    #[must_use]
+    pub fn with_defaults(self, defaults: &Defaults) -> Self {
+        Self {
+            size: self.size.or(defaults.size),
+            producers: self.producers.or(defaults.producers),
+            consistency: self.consistency.or(defaults.consistency),
+            wait_strategy: self.wait_strategy.or(defaults.wait_strategy),
+            retention: self.retention.or(defaults.retention),
+            max_event: self.max_event.or(defaults.max_event),
+            ..self
+        }
+    }
+
+    /// Whether the servers of a cluster have replicas.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.consistency.unwrap_or_default() != Consistency::Local
+    }
+}
+
+/// Events, and what the stages should make of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Example {
+    /// What the example shows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "an order without a quantity is refused"))]
+    pub name: Option<String>,
+    /// The data of the events, in their order.
+    pub given: Vec<Value>,
+    /// For each stage, the data of the events that pass it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub passes: BTreeMap<String, Vec<Value>>,
+    /// For each stage, a part of the reason for each event that it refuses or fails to handle.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub refuses: BTreeMap<String, Vec<String>>,
+}
+
+/// What all pipelines of a file have in common, unless a definition says otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Defaults {
+    /// The number of slots in the ring, a power of two. The default is 8192.
+    pub size: Option<usize>,
+    /// Whether several clients can publish at the same time.
+    pub producers: Option<Producers>,
+    /// Whether the servers of a cluster have copies, and whether publishing waits for them.
+    pub consistency: Option<Consistency>,
+    /// How the thread that writes the journal waits for events.
+    pub wait_strategy: Option<WaitStrategy>,
+    /// Which events are kept: `all`, a time or a size.
+    pub retention: Option<Retention>,
+    /// The largest size of an event. The default is 1 MiB.
+    pub max_event: Option<ByteSize>,
+}
+
+/// Whether several clients can publish at the same time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Producers {
+    /// Any number of clients publish at the same time.
+    #[default]
+    Multi,
+    /// One request at a time publishes; others are refused meanwhile. The events of a request, however long,
+    /// are therefore consecutive.
+    Single,
+}
+
+/// When an event is acknowledged in a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Consistency {
+    /// Once it is on the disk. There are no copies.
+    #[default]
+    Local,
+    /// Once it is on the disk. Copies follow, and a failover can lose the last events.
+    Async,
+    /// Once it is on the disk and most of the NATS servers have it. A failover loses nothing.
+    Quorum,
+}
+
+/// How a thread waits while it has nothing to do. `docs/waits.md` compares them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum WaitStrategy {
+    /// Sleeps until the kernel wakes it. Uses no processor time while idle.
+    #[default]
+    Blocking,
+    /// As `blocking`, but the sleeping thread pays for the wake-up instead of the publishers.
+    LiteBlocking,
+    /// Spins, then yields, then sleeps for short times.
+    PhasedBackoff,
+    /// Sleeps for short times.
+    Sleeping,
+    /// Yields its core to other threads. Uses a core while idle.
+    Yielding,
+    /// Never gives its core away. The fastest, if there are more cores than such threads.
+    BusySpin,
+}
+
+/// Whether a definition is valid.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Validity {
+    /// Whether a pipeline can be created from it.
+    pub valid: bool,
+    /// All errors, with their locations.
+    pub problems: Vec<Problem>,
+}

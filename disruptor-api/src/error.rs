@@ -1,0 +1,259 @@
+//! Errors: a code for programs, and a cause and a hint for people.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: treat
+/// one that you don't know by the HTTP status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Code {
+    /// The request is malformed.
+    BadRequest,
+    /// A parameter in the path or query, or a header, is unknown or invalid.
+    InvalidParameter,
+    /// The body isn't JSON.
+    NotJson,
+    /// The token is missing or unknown.
+    Unauthorized,
+    /// The token's role, or the request's host or origin, doesn't allow this.
+    Forbidden,
+    /// Something that has no code of its own doesn't exist.
+    NotFound,
+    /// The API has no such route.
+    RouteNotFound,
+    /// There is no such pipeline.
+    PipelineNotFound,
+    /// The pipeline has no such stage.
+    StageNotFound,
+    /// There is no such agent.
+    AgentNotFound,
+    /// The pipeline has no such dead letter.
+    DeadLetterNotFound,
+    /// The server belongs to no cluster.
+    NoCluster,
+    /// The cluster has no replicated pipeline of this name.
+    NotReplicated,
+    /// The route doesn't accept this method.
+    MethodNotAllowed,
+    /// The request conflicts with the current state.
+    Conflict,
+    /// A pipeline of this name exists with another definition.
+    PipelineExists,
+    /// The pipeline has `producers: single`, and another request is publishing.
+    ProducerBusy,
+    /// The `Idempotency-Key` was already used for other data. Nothing was stored.
+    IdempotencyKeyReused,
+    /// The `Idempotency-Key` was already used, too long ago to compare the data. Nothing was stored.
+    IdempotencyKeyExpired,
+    /// The request has a precondition, such as `If-Match`, that doesn't hold or isn't supported.
+    PreconditionFailed,
+    /// The pipeline that was being read has been deleted or replaced.
+    PipelineReplaced,
+    /// Retention has removed the requested events.
+    EventsRemoved,
+    /// An event or the request exceeds a size limit.
+    TooLarge,
+    /// The body's media type or encoding isn't supported.
+    UnsupportedMediaType,
+    /// The definition has errors, which `problems` lists.
+    InvalidDefinition,
+    /// The client exceeds a rate or connection limit.
+    RateLimited,
+    /// The server has failed.
+    Internal,
+    /// Another server of the cluster can't be reached.
+    BadGateway,
+    /// The server can't do this now.
+    Unavailable,
+    /// The ring is full, because publishers are faster than the disk.
+    RingFull,
+    /// Another server leads the pipeline, or none does.
+    NotLeader,
+    /// The request has timed out. It may still take effect.
+    Timeout,
+    /// The disk is full.
+    DiskFull,
+    /// In `problems`: the text isn't valid TOML, YAML or JSON.
+    Syntax,
+    /// In `problems`: there is no such key.
+    UnknownKey,
+    /// In `problems`: a required key is missing.
+    MissingKey,
+    /// In `problems`: a value has the wrong type, or is out of range.
+    InvalidValue,
+    /// In `problems`: the flow is invalid, or doesn't match the stages.
+    InvalidFlow,
+    /// In `problems`: a jq filter doesn't compile.
+    InvalidFilter,
+    /// In `problems`: the server's `allow` section doesn't permit this target, path or program.
+    NotAllowed,
+    /// In `problems`: a secret is `***`, as servers show it.
+    MissingSecret,
+    /// A code that this version doesn't know, or none. Servers never send this.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl Code {
+    /// Returns the most general code for an HTTP status.
+    #[must_use]
+    pub fn of_status(status: u16) -> Self {
+        match status {
+            401 => Self::Unauthorized,
+            403 | 421 => Self::Forbidden,
+            404 => Self::NotFound,
+            405 => Self::MethodNotAllowed,
+            408 | 504 => Self::Timeout,
+            409 => Self::Conflict,
+            410 => Self::EventsRemoved,
+            412 => Self::PreconditionFailed,
+            413 | 414 | 431 => Self::TooLarge,
+            415 => Self::UnsupportedMediaType,
+            429 => Self::RateLimited,
+            502 => Self::BadGateway,
+            503 => Self::Unavailable,
+            507 => Self::DiskFull,
+            ..500 => Self::BadRequest,
+            _ => Self::Internal,
+        }
+    }
+}
+
+/// Why a request failed: problem details as in RFC 9457.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = FailureDetails))]
+#[non_exhaustive]
+pub struct Refusal {
+    /// The HTTP status.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required, example = 404))]
+    pub status: u16,
+    /// The kind of the error.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required))]
+    pub code: Code,
+    /// The reason phrase of the status.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required, example = "Not Found"))]
+    pub title: String,
+    /// What went wrong.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required, example = "there is no pipeline `oders`"))]
+    pub detail: String,
+    /// What to do about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "create it with POST /api/v1/disruptor"))]
+    pub help: Option<String>,
+    /// The first sequence that the pipeline still has, if older events were requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first: Option<i64>,
+    /// The number of events of this request that were stored before the error. Don't send them again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<u64>,
+    /// All errors of a definition, with their locations.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
+    /// When to retry, if that can help: the header `Retry-After`.
+    #[serde(skip)]
+    pub retry_after: Option<Duration>,
+}
+
+/// An error in a definition or configuration, with its location and a hint. It prints as
+/// `FILE:LINE:COLUMN: text`, with the hint on the next line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Problem {
+    /// The kind of the error.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required))]
+    pub code: Code,
+    /// What is wrong.
+    #[serde(default)]
+    #[cfg_attr(feature = "utoipa", schema(required, example = "there is no key `retenton`"))]
+    pub text: String,
+    /// How to correct it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "write `retention`"))]
+    pub help: Option<String>,
+    /// The file, if the text came from one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    // Boxed, which keeps a `Result` with a problem under the 128 bytes that clippy accepts.
+    pub file: Option<Box<str>>,
+    /// The line, counted from 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub line: Option<u32>,
+    /// The column, counted from 1 in characters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub column: Option<u32>,
+    /// The location as a JSON pointer, such as `/stages/check/filter`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "utoipa", schema(example = "/retenton"))]
+    pub pointer: Option<String>,
+    /// Where in the value's text the error begins, in bytes.
+    #[serde(skip)]
+    pub offset: Option<u32>,
+}
+
+impl Problem {
+    /// Creates a problem with the code [`Code::InvalidValue`], and without a location or a hint.
+    #[must_use]
+    pub fn new(text: impl Into<String>) -> Self {
+        Self { code: Code::InvalidValue, text: text.into(), ..Self::default() }
+    }
+
+    /// Sets the code.
+    #[must_use]
+    pub fn code(self, code: Code) -> Self {
+        Self { code, ..self }
+    }
+
+    /// Sets the hint.
+    #[must_use]
+    pub fn help(self, help: impl Into<String>) -> Self {
+        Self { help: Some(help.into()), ..self }
+    }
+
+    /// Sets the location, as a JSON pointer.
+    #[must_use]
+    pub fn at(self, pointer: impl Into<String>) -> Self {
+        Self { pointer: Some(pointer.into()), ..self }
+    }
+
+    /// Makes the location relative to an enclosing value, which is at this JSON pointer.
+    #[must_use]
+    pub fn within(self, pointer: &str) -> Self {
+        let inner = self.pointer.as_deref().unwrap_or_default();
+        Self { pointer: Some(format!("{pointer}{inner}")), ..self }
+    }
+
+    /// Sets where in the value's text the error begins, in bytes.
+    #[must_use]
+    pub fn offset(self, offset: usize) -> Self {
+        Self { offset: u32::try_from(offset).ok(), ..self }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(file) = &self.file {
+            write!(f, "{file}:")?;
+        }
+        match (self.line, &self.pointer) {
+            (Some(line), _) => write!(f, "{line}:{}: ", self.column.unwrap_or(1))?,
+            (None, Some(pointer)) if !pointer.is_empty() => write!(f, "{pointer}: ")?,
+            _ if self.file.is_some() => f.write_str(" ")?,
+            _ => {}
+        }
+        f.write_str(&self.text)?;
+        self.help.as_ref().map_or(Ok(()), |help| write!(f, "\nhelp: {help}"))
+    }
+}
+
+impl std::error::Error for Problem {}

@@ -1,0 +1,193 @@
+//! The kinds of inputs, their options and their status.
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::defaults::with_defaults;
+
+/// Something from which a pipeline takes events by itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum InputDefinition {
+    /// Takes a line for each event from everybody who connects.
+    Tcp(TcpInput),
+    /// Reads files, and follows them as they grow.
+    File(FileInput),
+    /// Reads the standard input, with `disruptor run`.
+    Stdin(StdinInput),
+}
+
+impl InputDefinition {
+    /// Returns the name of the kind.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Tcp(_) => "tcp",
+            Self::File(_) => "file",
+            Self::Stdin(_) => "stdin",
+        }
+    }
+}
+
+/// The form of a text with events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Form {
+    /// JSON: a line for each event, an array of events, or values over several lines.
+    #[default]
+    Json,
+    /// A table with a line of column names, as spreadsheets save it. Commas, semicolons, tabs or `|` separate
+    /// the columns. Each row becomes an object.
+    Csv,
+    /// Each line is an event, whatever it is.
+    Text,
+}
+
+/// Takes a line for each event from everybody who connects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TcpInput {
+    /// The address and port to listen on. The operator must allow addresses that other machines can reach.
+    #[cfg_attr(feature = "utoipa", schema(example = "127.0.0.1:9400"))]
+    pub bind: String,
+    /// Whether each event is answered with a line: its sequence once it is on the disk, or what is wrong with
+    /// it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    pub answers: bool,
+    /// The form of the events. The default is JSON.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub form: Form,
+    /// The number of connections at a time. The default is 100.
+    #[serde(default = "hundred")]
+    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 100))]
+    pub connections: u32,
+}
+
+impl TcpInput {
+    /// Creates an input with the default options.
+    #[must_use]
+    pub fn new(bind: impl Into<String>) -> Self {
+        with_defaults(json!({ "bind": bind.into() }))
+    }
+}
+
+/// Reads files, and follows them as they grow and are rotated. Each event is published once, also after a
+/// restart.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FileInput {
+    /// The file, or several with `*` and `?` in the name. Files with `.gz` and `.zst` are unpacked.
+    #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
+    pub path: String,
+    /// The form of the events. The default is that of the name: a table for `.csv` and `.tsv`, else JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub form: Option<Form>,
+    /// Whether to go on behind a line that can't be read. Otherwise the input waits there until it is
+    /// corrected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    pub skip_mistakes: bool,
+}
+
+impl FileInput {
+    /// Creates an input with the default options.
+    #[must_use]
+    pub fn new(path: impl Into<String>) -> Self {
+        with_defaults(json!({ "path": path.into() }))
+    }
+}
+
+/// Reads the standard input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct StdinInput {
+    /// The form of the events. The default is JSON.
+    #[serde(skip_serializing_if = "is_default")]
+    pub form: Form,
+    /// Whether to go on behind a line that can't be read. Otherwise the input ends there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    pub skip_mistakes: bool,
+}
+
+/// The state of an input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct InputStatus {
+    /// The input's name.
+    pub name: String,
+    /// The kind of the input, such as `tcp`.
+    pub kind: String,
+    /// Whether it takes events.
+    #[cfg_attr(feature = "utoipa", schema(value_type = InputState))]
+    pub state: String,
+    /// The number of events that it has published since the pipeline started.
+    pub events: u64,
+    /// The address on which it listens.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// What went wrong last, with its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+}
+
+impl InputStatus {
+    /// Returns the field `state` as an enum.
+    #[must_use]
+    pub fn state(&self) -> InputState {
+        serde_json::from_value(json!(self.state)).unwrap_or(InputState::Unknown)
+    }
+}
+
+/// Whether an input takes events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum InputState {
+    /// It takes events as they come.
+    #[default]
+    Running,
+    /// It waits for a remedy: `last_error` says which.
+    Waiting,
+    /// It has read everything.
+    Ended,
+    /// It has stopped at a mistake.
+    Failed,
+    /// A value that this version doesn't know. Servers never send it.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Prints as on the wire: `running`.
+impl std::fmt::Display for InputState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
+fn hundred() -> u32 {
+    100
+}
+
+fn is_default(form: &Form) -> bool {
+    *form == Form::default()
+}

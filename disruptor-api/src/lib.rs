@@ -1,0 +1,69 @@
+//! The types that `disruptor serve` and its clients exchange. The server, `disruptor-client` and the CLI all
+//! use these, and both libraries re-export this crate as `api`.
+//!
+//! The types can grow, in both directions:
+//!
+//! - **In Rust**, structs and enums are `#[non_exhaustive]`. Construct a struct with its `new`, or with
+//!   [`build!`].
+//! - **In a response**, unknown fields are ignored, and an unknown name reads as the variant `Unknown`. A
+//!   field that is added needs `#[serde(default)]`, because older servers don't send it.
+//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored.
+
+#![forbid(unsafe_code)]
+
+mod agents;
+mod alerts;
+mod cluster;
+mod defaults;
+mod definition;
+mod error;
+mod events;
+mod history;
+mod inputs;
+mod secret;
+mod stages;
+mod status;
+mod topology;
+mod units;
+
+pub use agents::*;
+pub use alerts::*;
+pub use cluster::*;
+pub use definition::*;
+pub use error::*;
+pub use events::*;
+pub use history::*;
+pub use inputs::*;
+pub use secret::*;
+pub use stages::*;
+pub use status::*;
+pub use topology::*;
+pub use units::*;
+
+/// Constructs a `#[non_exhaustive]` struct with the syntax of a struct literal. Fields that you leave out are
+/// those of `..base`, or else of the type's `Default`.
+///
+/// ```
+/// use disruptor_api::{HttpStage, RouteStage, build};
+///
+/// let route = build!(RouteStage { to: Some("large-orders".into()) });
+/// let webhook = build!(HttpStage { batch: 100, ..HttpStage::new("https://example.com/orders") });
+/// ```
+#[macro_export]
+macro_rules! build {
+    (@value $field:ident) => { $field };
+    (@value $field:ident $value:expr) => { $value };
+    ($type:path { $($field:ident $(: $value:expr)?,)+ ..$base:expr }) => {
+        // As in a literal, the values may borrow from the base.
+        match ($($crate::build!(@value $field $($value)?),)+) {
+            values => {
+                let mut built: $type = $base;
+                ($(built.$field,)+) = values;
+                built
+            }
+        }
+    };
+    ($type:path { $($field:ident $(: $value:expr)?),+ $(,)? }) => {
+        $crate::build!($type { $($field $(: $value)?,)+ ..::core::default::Default::default() })
+    };
+}

@@ -1,0 +1,77 @@
+//! Passwords and tokens in definitions.
+
+use std::cell::Cell;
+use std::fmt;
+
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+
+thread_local! {
+    /// Set during [`with_secrets`]. Serde has no other way to pass an option down to one type.
+    static IS_REVEALING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A string that is never shown: it prints and serializes as `***`.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+pub struct Secret(String);
+
+impl Secret {
+    /// What is shown in place of a secret.
+    pub const HIDDEN: &str = "***";
+
+    /// Returns the secret itself.
+    #[must_use]
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Returns a value as JSON with its secrets in clear text, to store it or to send it to a server.
+///
+/// # Errors
+/// As [`serde_json::to_value`].
+pub fn with_secrets(value: &impl Serialize) -> serde_json::Result<Value> {
+    /// Hides secrets again, also after a panic.
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_REVEALING.set(self.0);
+        }
+    }
+
+    let _restore = Restore(IS_REVEALING.replace(true));
+    serde_json::to_value(value)
+}
+
+impl From<&str> for Secret {
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::HIDDEN)
+    }
+}
+
+impl Serialize for Secret {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(if IS_REVEALING.get() { &self.0 } else { Self::HIDDEN })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_in_clear_text_only_on_request() {
+        let secrets = [Secret::from("hunter2")];
+        assert_eq!(with_secrets(&secrets).expect("JSON")[0], "hunter2");
+        assert_eq!(serde_json::to_string(&secrets).expect("JSON"), r#"["***"]"#);
+        assert_eq!(format!("{secrets:?}"), "[***]");
+    }
+}

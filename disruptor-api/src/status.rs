@@ -1,0 +1,146 @@
+//! The state of the server, its pipelines and their stages.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[cfg(feature = "utoipa")]
+use crate::definition::Definition;
+use crate::inputs::InputStatus;
+
+/// The versions of the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Version {
+    /// The version of the program.
+    #[cfg_attr(feature = "utoipa", schema(example = "0.1.0"))]
+    pub version: String,
+    /// The version of the API.
+    #[cfg_attr(feature = "utoipa", schema(example = "v1"))]
+    pub api: String,
+}
+
+/// Whether the server works.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Health {
+    /// Whether all pipelines take events.
+    pub healthy: bool,
+    /// Why some don't, by name.
+    pub problems: BTreeMap<String, String>,
+}
+
+/// A pipeline with its definition and state.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct PipelineDetails {
+    /// The definition, which may have keys that this version doesn't know. Secrets in it are `***`.
+    #[cfg_attr(feature = "utoipa", schema(value_type = Definition))]
+    pub definition: Value,
+    /// The state.
+    pub status: PipelineStatus,
+    /// The sequence of the first event that the pipeline still has.
+    pub first: i64,
+    /// The sequence of the next event.
+    pub next: i64,
+}
+
+/// The state of a pipeline.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct PipelineStatus {
+    /// The pipeline's name.
+    pub name: String,
+    /// Whether it takes events, and whether its stages handle them.
+    pub state: PipelineState,
+    /// The number of committed events, including those that retention has removed.
+    pub events: u64,
+    /// The stages, each after those that it waits for.
+    pub stages: Vec<StageStatus>,
+    /// What the pipeline reads by itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<InputStatus>,
+    /// Why the pipeline takes no events, if that is so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// Whether a pipeline takes events and handles them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PipelineState {
+    /// It takes events, and its stages handle them.
+    #[default]
+    Running,
+    /// It takes events, but its stages are stopped.
+    Stopped,
+    /// Its journal can't be written at the moment, so it takes no events.
+    Unavailable,
+    /// A value that this version doesn't know. Servers never send it.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The state of a stage.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct StageStatus {
+    /// The stage's name.
+    pub name: String,
+    /// The kind of the stage, such as `filter` or `http`.
+    pub kind: String,
+    /// The stage has handled every event below this sequence.
+    pub position: u64,
+    /// The number of committed events that it hasn't handled yet.
+    pub lag: u64,
+    /// The number of events that it could handle now: all stages before it have handled them.
+    #[serde(default)]
+    pub waiting: u64,
+    /// The number of events that it has handled since the pipeline started.
+    pub handled: u64,
+    /// The number of events that it kept from later stages since the pipeline started.
+    pub withheld: u64,
+    /// The number of events that it gave up on since the pipeline started. They are dead letters.
+    pub failed: u64,
+    /// What became of each event before `position`.
+    #[serde(default)]
+    pub counts: StageCounts,
+    /// The reason of its last failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+    /// How long its last events took, from their publication until it had handled them, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latency: Option<f64>,
+    /// How long it has been handling its present event, in seconds. A long time means that it is stuck.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub busy_for: Option<f64>,
+}
+
+/// What became of the events before a stage's position. The counts survive restarts, and add up to the
+/// position.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct StageCounts {
+    /// Handled, and passed downstream.
+    pub passed: u64,
+    /// Dropped by the stage's filter, or withheld by an upstream stage.
+    pub filtered: u64,
+    /// Rejected by the stage.
+    pub rejected: u64,
+    /// Moved to the dead letters.
+    pub dead: u64,
+    /// Removed by retention before the stage got them.
+    pub expired: u64,
+    /// Handled by a version that kept no counts.
+    pub uncounted: u64,
+}

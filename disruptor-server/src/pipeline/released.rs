@@ -1,0 +1,80 @@
+//! The released functions whose signatures have frozen views. Each calls one with the types of `disruptor-api`.
+
+use std::path::Path;
+
+use disruptor_engine::config::Problem;
+
+use super::{Allowed, ExampleResult, Pipeline, StageKinds, examples};
+use crate::released::{Definition, PipelineStatus, list};
+
+impl Pipeline {
+    /// Does what [`new`](Self::new) does.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn create(
+        directory: &Path,
+        definition: Definition,
+        kinds: &StageKinds,
+    ) -> Result<Self, Vec<Problem>> {
+        Self::new(directory, definition.into(), kinds).map_err(list)
+    }
+
+    /// Opens the pipeline that [`new`](Self::new) has left in this directory.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new), and if there is no pipeline.
+    pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
+        Self::reopen(directory, kinds).map_err(list)
+    }
+
+    /// Does what [`validate`](Self::validate) does.
+    ///
+    /// # Errors
+    /// As [`validate`](Self::validate).
+    pub fn check(definition: &Definition, kinds: &StageKinds) -> Result<(), Vec<Problem>> {
+        Self::validate(&definition.clone().into(), kinds).map_err(list)
+    }
+
+    /// Returns a view of [`spec`](Self::spec).
+    #[must_use]
+    pub fn definition(&self) -> &Definition {
+        self.released.get_or_init(|| self.spec().clone().into())
+    }
+
+    /// Returns a view of [`report`](Self::report).
+    #[must_use]
+    pub fn status(&self) -> PipelineStatus {
+        self.report().into()
+    }
+
+    /// Removes the pipeline with all its events. A stuck stage doesn't prevent that.
+    ///
+    /// # Errors
+    /// Returns a [`Problem`] if the files can't be removed.
+    pub fn delete(&self) -> Result<(), Problem> {
+        self.remove().map_err(Problem::from)
+    }
+}
+
+impl StageKinds {
+    /// Sets what stages and inputs may use.
+    ///
+    /// # Errors
+    /// Returns every target and directory that is invalid.
+    pub fn allow(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
+        self.permit(allowed).map_err(list)
+    }
+}
+
+/// Runs all examples of a definition. Their pipelines are created in `directory`, which must be empty.
+///
+/// # Errors
+/// Returns the [`Problem`]s of the definition, or those that keep the examples from running.
+pub fn try_examples(
+    definition: &Definition,
+    kinds: &StageKinds,
+    directory: &Path,
+) -> Result<Vec<ExampleResult>, Vec<Problem>> {
+    examples::run_examples(&definition.clone().into(), kinds, directory).map_err(list)
+}
