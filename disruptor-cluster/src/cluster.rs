@@ -7,6 +7,7 @@ use async_nats::connection::State;
 use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::{self};
 use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError};
+use disruptor_engine::supervise::Backoff;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
@@ -217,11 +218,13 @@ impl Disconnects {
 /// Finds out which server has the first address, and returns to it after it was away: that server is lost
 /// only together with this node.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
+    let mut backoff = Backoff::new(2 * RETURN.0, RETURN.1);
     let mut pause = RETURN.0;
     loop {
         let known = lock(&link).nearest.clone();
         let present = client.server_info().server_name;
         if known.as_ref() == Some(&present) {
+            backoff.reset();
             pause = RETURN.0;
         } else if let Ok(first) = login.clone().connect(address.clone()).await {
             let name = first.server_info().server_name;
@@ -233,7 +236,7 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
                 && client.force_reconnect().await.is_ok()
             {
                 // An address that leads to another server each time must not end connections all the time.
-                pause = (pause * 2).min(RETURN.1);
+                pause = backoff.next_delay();
             }
         }
         tokio::time::sleep(pause).await;

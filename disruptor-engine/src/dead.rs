@@ -3,14 +3,21 @@
 //! The payload of a dead letter is the sequence (8 bytes), the consumer's name and the reason (each with a
 //! length of 2 bytes), and the event as it was stored.
 
-use std::path::Path;
 use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 
 use crate::consumer::Start;
 use crate::envelope::Event;
-use crate::{ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream};
+use crate::lock::lock;
+use crate::registry::Outcome;
+use crate::stream::StreamCore;
+use crate::{
+    ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
+};
+
+/// Where the dead letters are, in the directory of their stream.
+const DIRECTORY: &str = "dead";
 
 /// The length to which a reason is cut, in bytes.
 const LONGEST_REASON: usize = 10_000;
@@ -50,11 +57,49 @@ impl DeadLetter<'_> {
     }
 }
 
+impl Stream {
+    /// Returns the events that consumers have given up on.
+    ///
+    /// # Errors
+    /// As [`Stream::open`]. Dead letters have a stream of their own, in the directory `dead`.
+    pub fn dead_letters(&self) -> Result<DeadLetters, Error> {
+        DeadLetters::of(self.core())
+    }
+}
+
+impl Consumer {
+    /// Gives up on the last event, and adds it to the [dead letters](crate::Stream::dead_letters).
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the event can't be stored there.
+    ///
+    /// # Panics
+    /// As [`reject`](Self::reject).
+    pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
+        let (reason, (named, sequence, stored)) = (reason.into(), self.last());
+        DeadLetters::of(&self.core)?.add(&named.name, sequence, &reason, stored)?;
+        files::point("dead.added");
+        lock(&named.exceptions).add(sequence, Outcome::Dead(reason))
+    }
+}
+
 impl DeadLetters {
-    pub(crate) fn open(directory: &Path) -> Result<Self, Error> {
+    /// Returns the dead letters of a stream, which are opened at the first call.
+    pub(crate) fn of(core: &StreamCore) -> Result<Self, Error> {
+        let mut open = lock(&core.dead);
+        if let Some(stream) = open.clone() {
+            return Ok(Self { stream });
+        }
         // There are few dead letters, and they are rarely read.
         let options = Options::new().ring(64).segment_size(16 << 20).window(1 << 20).max_event(4 << 20);
-        Ok(Self { stream: options.open(directory)? })
+        let stream = options.open(core.directory.join(DIRECTORY))?;
+        *open = Some(stream.clone());
+        Ok(Self { stream })
+    }
+
+    /// Does the same, unless no consumer has ever given up: opening them takes threads.
+    pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
+        core.directory.join(DIRECTORY).is_dir().then(|| Self::of(core)).transpose()
     }
 
     /// Adds an event durably. An event that was added before isn't added again.

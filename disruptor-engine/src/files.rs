@@ -2,8 +2,8 @@
 //! undo every write that wasn't synced.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::os::unix::fs::FileExt;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use disruptor_runtime::Sequence;
@@ -89,25 +89,47 @@ pub(crate) fn sync(file: &File, path: &Path) -> Result<(), Error> {
     disk::sync(file).map_err(Error::io("sync", path))
 }
 
-/// Replaces the contents of a file. A crash leaves either the old or the new contents. They begin with a
-/// checksum.
-pub(crate) fn replace(path: &Path, contents: &[u8]) -> Result<(), Error> {
-    let mut bytes = crc32c::crc32c(contents).to_le_bytes().to_vec();
-    bytes.extend_from_slice(contents);
-    rewrite(path, &bytes).map(drop)
+/// Replaces a file atomically and durably: a crash leaves either the old or the new contents.
+///
+/// The contents first go to a file with the extension `unfinished` beside it, so only one writer may replace
+/// a file at a time.
+///
+/// # Errors
+/// Returns the system's error. The file then has the old or the new contents.
+pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
+    rewrite(path, contents, None).map(drop)
 }
 
-/// Does the same without a checksum. Returns the new file.
-pub(crate) fn rewrite(path: &Path, bytes: &[u8]) -> Result<File, Error> {
+/// Does the same as [`replace`] with these permissions, such as `0o600` for a file with secrets.
+///
+/// # Errors
+/// As [`replace`].
+pub fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    rewrite(path, contents, Some(mode)).map(drop)
+}
+
+/// Replaces a file with a checksum and these contents, for [`read`].
+pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Error> {
+    let bytes = [&crc32c::crc32c(contents).to_le_bytes(), contents].concat();
+    replace(path, &bytes).map_err(Error::io("write", path))
+}
+
+/// Replaces a file, and returns the new one.
+pub(crate) fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<File> {
     let unfinished = path.with_extension("unfinished");
-    let file = disk::create(&unfinished).map_err(Error::io("create", &unfinished))?;
-    write_at(&file, &unfinished, bytes, 0)?;
-    sync(&file, &unfinished)?;
+    if let Some(mode) = mode {
+        // A leftover may have wider permissions. If it can't be removed, the next step fails.
+        let _ = fs::remove_file(&unfinished);
+        File::options().write(true).create_new(true).mode(mode).open(&unfinished)?;
+    }
+    let file = disk::create(&unfinished)?;
+    disk::write_at(&file, contents, 0)?;
+    disk::sync(&file)?;
     point("replace.before");
-    disk::rename(&unfinished, path).map_err(Error::io("rename", &unfinished))?;
+    disk::rename(&unfinished, path)?;
     point("replace.renamed");
-    let directory = path.parent().expect("a file is in a directory");
-    disk::sync_directory(directory).map_err(Error::io("sync", directory))?;
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    disk::sync_directory(directory.unwrap_or(Path::new(".")))?;
     Ok(file)
 }
 
@@ -121,7 +143,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     disk::sync_directory(directory).map_err(Error::io("sync", directory))
 }
 
-/// Returns the contents that [`replace`] has written, or `None` if there is no such file.
+/// Returns the contents that [`replace_checksummed`] has written, or `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -152,4 +174,22 @@ pub(crate) fn read_all(file: &File, path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = vec![0; length as usize];
     file.read_exact_at(&mut bytes, 0).map_err(Error::io("read", path))?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_secret_gets_its_mode_despite_a_leftover_that_all_can_read() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("tokens.json");
+        fs::write(path.with_extension("unfinished"), "left by a crash").expect("written");
+        replace_with_mode(&path, b"new", 0o600).expect("replaced");
+        assert_eq!(fs::read(&path).expect("readable"), b"new");
+        assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(scratch.path()).expect("listed").count(), 1);
+    }
 }

@@ -19,21 +19,22 @@
 #![forbid(unsafe_code)]
 
 mod agents;
+mod backoff;
 #[cfg(feature = "config")]
 pub mod config;
 mod consumer;
 mod dead;
 mod envelope;
 mod error;
-mod files;
+pub mod files;
 mod idempotency;
-mod notes;
+mod lock;
 mod options;
-mod publisher;
 mod reader;
+mod registry;
 pub mod replica;
 mod stream;
-mod timer;
+pub mod supervise;
 mod wait;
 
 pub use agents::{
@@ -41,7 +42,7 @@ pub use agents::{
     EngineBuilder, Latency, MessageType, Metrics, ProcessUsage, Refused, ThreadUsage, TypedPublisher,
     WhenFull,
 };
-pub use consumer::{Consumer, ConsumerInfo, Outcome, Start, Stopper};
+pub use consumer::{Consumer, Start, Stopper};
 pub use dead::{DeadLetter, DeadLetters};
 pub use disruptor_journal::{BoxError, Retention};
 pub use disruptor_runtime::Sequence;
@@ -49,7 +50,7 @@ pub use envelope::{Event, Message};
 pub use error::{CommitError, ConsumeError, ControlError, Error, PublishError, StopError};
 pub use idempotency::{IdempotencyKey, Next};
 pub use options::Options;
-pub use publisher::{Publisher, Receipt};
 pub use reader::Reader;
-pub use stream::Stream;
+pub use registry::{ConsumerInfo, Outcome};
+pub use stream::{Publisher, Receipt, Stream};
 pub use wait::WaitStrategy;

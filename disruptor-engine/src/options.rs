@@ -1,12 +1,11 @@
 //! The options of a stream.
 
-use std::path::Path;
 use std::time::Duration;
 
 use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
-use crate::{Error, Stream, WaitStrategy};
+use crate::WaitStrategy;
 
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
 #[derive(Clone, Debug)]
@@ -118,7 +117,7 @@ impl Options {
     }
 
     /// Opens the stream as a copy of another one. Only a [`Replica`](crate::replica::Replica) can write to it,
-    /// and timers wait, until [`Stream::lead`] is called.
+    /// and timers wait, until [`Stream::lead`](crate::Stream::lead) is called.
     pub fn standby(self) -> Self {
         Self { is_standby: true, ..self }
     }
@@ -133,14 +132,5 @@ impl Options {
     /// default is [`WaitStrategy::Blocking`].
     pub fn wait(self, wait: WaitStrategy) -> Self {
         Self { wait, ..self }
-    }
-
-    /// Opens the stream in this directory, or creates it.
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if the stream is damaged or another process writes to it. Nothing is changed
-    /// then.
-    pub fn open(self, directory: impl AsRef<Path>) -> Result<Stream, Error> {
-        Stream::open_with(self, directory.as_ref())
     }
 }

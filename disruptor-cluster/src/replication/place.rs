@@ -1,11 +1,11 @@
 //! How far a node has followed the log, in a small file beside the stream.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
-use disruptor_engine::Sequence;
+use disruptor_engine::{Sequence, files};
 use serde::{Deserialize, Serialize};
 
 use super::record::{Extension, Leader, Record};
@@ -180,12 +180,7 @@ impl Place {
         let path = directory.join(FILE);
         let write = || {
             fs::create_dir_all(directory)?;
-            let unfinished = path.with_extension("unfinished");
-            let mut file = File::create(&unfinished)?;
-            file.write_all(&serde_json::to_vec(self).expect("it is plain data"))?;
-            file.sync_data()?;
-            fs::rename(&unfinished, &path)?;
-            File::open(directory)?.sync_all()
+            files::replace(&path, &serde_json::to_vec(self).expect("it is plain data"))
         };
         write().map_err(|error| Error::Place { path: path.clone(), reason: error.to_string() })
     }

@@ -9,7 +9,8 @@ use disruptor_runtime::{Monitor, Sequence};
 
 use super::latency::{Latencies, Latency};
 use super::usage::{ThreadFiles, ThreadUsage};
-use crate::stream::{StreamCore, lock};
+use crate::lock::lock;
+use crate::stream::StreamCore;
 
 /// Whether an agent takes messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,5 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
 
-mod order;
-pub(crate) mod outcome;
-mod record;
-mod registry;
 mod stopper;
 mod supervised;
 
@@ -14,15 +10,14 @@ use std::time::{Duration, Instant};
 use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
 
-pub use outcome::Outcome;
-pub use registry::ConsumerInfo;
-pub(crate) use registry::{Consumers, Named};
 pub use stopper::Stopper;
 
 use crate::envelope::Event;
+use crate::lock::lock;
+use crate::registry::{Named, Outcome};
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
-use crate::{ConsumeError, Error, files};
+use crate::{ConsumeError, Error, Stream};
 
 /// The number of bytes that a consumer reads from the journal at a time.
 const READ_SIZE: usize = 64 << 10;
@@ -97,6 +92,33 @@ pub struct Consumer {
     pub(crate) reads_uncommitted: bool,
     /// Set by a [`Stopper`].
     stops: Arc<AtomicBool>,
+}
+
+impl Stream {
+    /// Creates a consumer without a name. The stream doesn't store its position.
+    #[must_use]
+    pub fn consumer(&self, start: Start) -> Consumer {
+        Consumer::new(Arc::clone(self.core()), start)
+    }
+
+    /// Creates a consumer that gets each event after the named consumer `stage` has handled it, and never if
+    /// `stage` has rejected it, given up on it or not got it. Nobody waits for this consumer.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unknown`] if the stream has no consumer with this name.
+    pub fn consumer_after(&self, stage: &str, start: Start) -> Result<Consumer, Error> {
+        Consumer::after(Arc::clone(self.core()), stage, start)
+    }
+
+    /// Creates a consumer with a name. It starts at `start` the first time, and later continues where it
+    /// stopped, even in another process. It gets each event at least once.
+    ///
+    /// # Errors
+    /// Returns [`Error::Taken`] if another consumer with this name is reading, [`Error::Name`] if the name
+    /// isn't valid, and [`Error::Io`] if its files can't be used.
+    pub fn named(&self, name: &str, start: Start) -> Result<Consumer, Error> {
+        Consumer::named(Arc::clone(self.core()), name, start)
+    }
 }
 
 impl Consumer {
@@ -309,10 +331,10 @@ impl Consumer {
         if let Some(named) = &self.named {
             named.store()?;
             self.stored = Instant::now();
-            let has_many = crate::stream::lock(&named.exceptions).are_many();
+            let has_many = lock(&named.exceptions).are_many();
             if has_many {
                 let first = self.core.tail().first_sequence()?;
-                crate::stream::lock(&named.exceptions).forget_before(first)?;
+                lock(&named.exceptions).forget_before(first)?;
             }
             self.core.update_retention();
         }
@@ -328,31 +350,14 @@ impl Consumer {
     /// # Panics
     /// If the consumer has no name, or has no event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        self.add_exception(Outcome::Rejected(reason.into()))
+        let (named, sequence, _) = self.last();
+        lock(&named.exceptions).add(sequence, Outcome::Rejected(reason.into()))
     }
 
-    /// Gives up on the last event, and adds it to the [dead letters](crate::Stream::dead_letters).
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if the event can't be stored there.
-    ///
-    /// # Panics
-    /// As [`reject`](Self::reject).
-    pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        let reason = reason.into();
+    /// Returns the consumer's shared state, and its last event with its sequence.
+    pub(crate) fn last(&self) -> (&Named, Sequence, &[u8]) {
         let sequence = self.next - 1;
-        let name = &self.named.as_ref().expect(NEEDS_NAME).name;
-        let stored = self.batch.get(sequence).expect(NEEDS_EVENT);
-        self.core.consumers.dead_letters()?.add(name, sequence, &reason, stored)?;
-        files::point("dead.added");
-        self.add_exception(Outcome::Dead(reason))
-    }
-
-    fn add_exception(&mut self, outcome: Outcome) -> Result<(), Error> {
-        let sequence = self.next - 1;
-        assert!(self.batch.get(sequence).is_some(), "{NEEDS_EVENT}");
-        let named = self.named.as_ref().expect(NEEDS_NAME);
-        crate::stream::lock(&named.exceptions).add(sequence, outcome)
+        (self.named.as_ref().expect(NEEDS_NAME), sequence, self.batch.get(sequence).expect(NEEDS_EVENT))
     }
 
     /// Stops the journal, and so the publishers, whenever this consumer is more than `events` behind.

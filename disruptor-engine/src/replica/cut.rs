@@ -6,9 +6,9 @@ use disruptor_journal::Encoder;
 use disruptor_journal::tools::Truncation;
 use disruptor_runtime::Sequence;
 
-use crate::consumer::Consumers;
+use crate::registry::Consumers;
 use crate::stream::open_journal;
-use crate::timer::Timers;
+use crate::stream::timer::Timers;
 use crate::{ConsumeError, Error, Options, files};
 
 /// Removes the events from `to` on, because another machine has given their sequences to others. The stream

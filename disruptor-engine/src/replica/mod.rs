@@ -35,7 +35,7 @@ mod progress;
 mod source;
 mod target;
 
-pub use crate::notes::NoteWatch;
+pub use crate::stream::notes::NoteWatch;
 pub use crate::stream::window::Batch;
 pub use cut::cut;
 pub use progress::{Progress, SavedState};

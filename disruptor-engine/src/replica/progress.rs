@@ -2,7 +2,7 @@
 
 use disruptor_runtime::Sequence;
 
-use crate::consumer::outcome;
+use crate::registry::outcome;
 
 /// What a named consumer has done with the events of a part of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

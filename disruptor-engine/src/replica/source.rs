@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::{Batch, NoteWatch, Progress, SavedState};
-use crate::consumer::{Consumer, Named, Start};
-use crate::stream::lock;
+use crate::consumer::{Consumer, Start};
+use crate::dead::DeadLetters;
+use crate::lock::lock;
+use crate::registry::Named;
 use crate::{ConsumeError, Error, Stream};
 
 /// The interval at which the position is stored.
@@ -139,7 +141,7 @@ impl Source {
     /// # Errors
     /// As [`Stream::dead_letters`] and [`Consumer::next`].
     pub fn dead_letters(&self, from: Sequence, most: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
-        let letters = self.consumer.core.consumers.existing_dead_letters()?;
+        let letters = DeadLetters::existing(&self.consumer.core)?;
         letters.map_or(Ok(Vec::new()), |letters| letters.stored(from, most))
     }
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use disruptor_runtime::{Sequence, TryPublishError};
 
 use super::{Batch, Progress, SavedState};
-use crate::consumer::Outcome;
+use crate::dead::DeadLetters;
 use crate::envelope::Event;
-use crate::publisher::OwnRing;
-use crate::stream::{StreamCore, lock};
+use crate::lock::lock;
+use crate::registry::Outcome;
+use crate::stream::StreamCore;
+use crate::stream::publisher::OwnRing;
 use crate::{CommitError, Error, PublishError, Stream};
 
 /// Writes copied events to a stream that was opened as a [standby](crate::Options::standby).
@@ -130,7 +132,7 @@ impl Replica {
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
     pub fn add_dead_letter(&self, stored: &[u8]) -> Result<Sequence, Error> {
-        self.core.consumers.dead_letters()?.add_stored(stored)
+        DeadLetters::of(&self.core)?.add_stored(stored)
     }
 
     /// Returns the first event that isn't part of a consumer's saved state, if it has one.

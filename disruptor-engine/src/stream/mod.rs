@@ -1,30 +1,34 @@
 //! The stream: the handle that users have, and the state behind it.
 
 mod ids;
+pub(crate) mod notes;
+pub(crate) mod publisher;
 mod signal;
 mod slot;
+pub(crate) mod timer;
 pub(crate) mod window;
 mod writer;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
 pub(crate) use ids::Ids;
+use notes::Notes;
+pub use publisher::{Publisher, Receipt};
 pub(crate) use signal::{Signal, wait};
 pub(crate) use slot::Slot;
+use timer::Timers;
 use window::Window;
 pub(crate) use writer::{State, open_journal};
 
-use crate::consumer::{Consumer, ConsumerInfo, Consumers, Named, Start};
-use crate::dead::DeadLetters;
-use crate::notes::Notes;
-use crate::timer::Timers;
-use crate::{Error, Options, Publisher};
+use crate::lock::lock;
+use crate::registry::{ConsumerInfo, Consumers, Named};
+use crate::{Error, Options};
 
 /// A durable, ordered stream of events in a directory.
 ///
@@ -70,6 +74,8 @@ pub(crate) struct StreamCore {
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
     pub(crate) notes: Notes,
+    /// The stream of dead letters, once it is opened.
+    pub(crate) dead: Mutex<Option<Stream>>,
     /// The size of the largest event. A replication can lower that of the options.
     pub(crate) max_event_bytes: AtomicUsize,
     /// The consumer that must have handled an event before it is committed.
@@ -172,7 +178,7 @@ impl StreamCore {
         matches!(*self.state(), State::Closed)
     }
 
-    /// Waits while a consumer is further behind than its [`hold`](Consumer::hold) allows.
+    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows.
     fn wait_for_consumers(&self, next: Sequence) {
         if self.consumers.must_wait(next) {
             self.signal.wait(None, || (!self.consumers.must_wait(next) || self.is_closed()).then_some(()));
@@ -206,6 +212,17 @@ impl Drop for Owner {
     }
 }
 
+impl Options {
+    /// Opens the stream in this directory, or creates it.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the stream is damaged or another process writes to it. Nothing is changed
+    /// then.
+    pub fn open(self, directory: impl AsRef<Path>) -> Result<Stream, Error> {
+        Stream::open_with(self, directory.as_ref())
+    }
+}
+
 impl Stream {
     /// Opens the stream in this directory with default [`Options`], or creates it.
     ///
@@ -231,35 +248,10 @@ impl Stream {
         Publisher::new(Arc::clone(&self.core))
     }
 
-    /// Creates a consumer without a name. The stream doesn't store its position.
-    #[must_use]
-    pub fn consumer(&self, start: Start) -> Consumer {
-        Consumer::new(Arc::clone(&self.core), start)
-    }
-
-    /// Creates a consumer that gets each event after the named consumer `stage` has handled it, and never if
-    /// `stage` has rejected it, given up on it or not got it. Nobody waits for this consumer.
-    ///
-    /// # Errors
-    /// Returns [`Error::Unknown`] if the stream has no consumer with this name.
-    pub fn consumer_after(&self, stage: &str, start: Start) -> Result<Consumer, Error> {
-        Consumer::after(Arc::clone(&self.core), stage, start)
-    }
-
     /// Returns the number of events that can wait for the disk before publishers wait.
     #[must_use]
     pub fn ring_size(&self) -> usize {
         self.core.options.ring
-    }
-
-    /// Creates a consumer with a name. It starts at `start` the first time, and later continues where it
-    /// stopped, even in another process. It gets each event at least once.
-    ///
-    /// # Errors
-    /// Returns [`Error::Taken`] if another consumer with this name is reading, [`Error::Name`] if the name
-    /// isn't valid, and [`Error::Io`] if its files can't be used.
-    pub fn named(&self, name: &str, start: Start) -> Result<Consumer, Error> {
-        Consumer::named(Arc::clone(&self.core), name, start)
     }
 
     /// Returns all named consumers with their positions and lags.
@@ -325,21 +317,9 @@ impl Stream {
         }
     }
 
-    /// Returns the events that consumers have given up on.
-    ///
-    /// # Errors
-    /// As [`Stream::open`]. Dead letters have a stream of their own, in the directory `dead`.
-    pub fn dead_letters(&self) -> Result<DeadLetters, Error> {
-        self.core.consumers.dead_letters()
-    }
-
     /// Closes the stream for all its handles. Published events are still committed. Consumers get the
     /// remaining events, and then `None`.
     pub fn close(self) {
         self.core.close();
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

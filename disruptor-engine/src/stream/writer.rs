@@ -14,10 +14,10 @@ use disruptor_runtime::{Fatal, Handler, HandlerResult, Monitor, Running, Sequenc
 
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
-use crate::consumer::Consumers;
+use super::{Notes, Timers, timer};
+use crate::backoff::Backoff;
 use crate::envelope::Event;
-use crate::notes::Notes;
-use crate::timer::Timers;
+use crate::registry::Consumers;
 use crate::{Error, Options};
 
 /// Whether the stream takes events.
@@ -59,8 +59,8 @@ impl fmt::Debug for State {
     }
 }
 
-/// The first and the longest pause before the journal is opened again.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// The delays before the journal is opened again.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// Opens a stream and starts its threads.
 pub(super) fn start(
@@ -84,6 +84,7 @@ pub(super) fn start(
         consumers,
         timers,
         notes: Notes::default(),
+        dead: Mutex::default(),
         max_event_bytes: options.max_event.into(),
         confirmer,
         synced: next.into(),
@@ -102,7 +103,7 @@ pub(super) fn start(
     };
     let timers = {
         let core = Arc::clone(&core);
-        thread::Builder::new().name("stream-timers".to_owned()).spawn(move || crate::timer::run(&core))
+        thread::Builder::new().name("stream-timers".to_owned()).spawn(move || timer::run(&core))
     };
     let threads = [writer, timers].into_iter().collect::<Result<_, _>>().map_err(|error| {
         core.close();
@@ -172,7 +173,7 @@ impl StreamCore {
 
     /// Tries to open the journal until that succeeds. Returns `None` if the stream is closed first.
     fn recover(self: &Arc<Self>, epoch: usize, mut reason: String) -> Option<Running<Handlers>> {
-        let mut pause = RETRY_PAUSES.0;
+        let mut backoff = REOPEN_BACKOFF;
         loop {
             {
                 let mut state = self.state();
@@ -183,10 +184,9 @@ impl StreamCore {
             }
             self.signal.wake();
             let closed = || self.is_closed().then_some(());
-            if self.signal.wait(Some(Instant::now() + pause), closed).is_some() {
+            if self.signal.wait(Some(Instant::now() + backoff.next_delay()), closed).is_some() {
                 return None;
             }
-            pause = (pause * 2).min(RETRY_PAUSES.1);
             match self.reopen(epoch) {
                 Ok(running) => return Some(running),
                 Err(error) => reason = error.to_string(),

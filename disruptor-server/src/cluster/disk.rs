@@ -12,9 +12,10 @@ use std::{fs, io};
 
 use disruptor_cluster::Listing;
 use disruptor_cluster::replication::copy_id;
+use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::{Pipeline, STREAM, read_definition, replace_file};
+use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
 
 /// The file in a stream's directory that makes it a replica.
@@ -72,7 +73,7 @@ impl Record {
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         fs::create_dir_all(directory)?;
-        replace_file(&directory.join(RECORD), &serde_json::to_vec_pretty(self)?)
+        files::replace_with_mode(&directory.join(RECORD), &serde_json::to_vec_pretty(self)?, 0o600)
     }
 }
 
@@ -127,7 +128,7 @@ impl Tombstones {
     /// later call just tries again.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
         self.all.extend(more);
-        let write = || replace_file(&self.path, &serde_json::to_vec(&self.all)?);
+        let write = || files::replace_with_mode(&self.path, &serde_json::to_vec(&self.all)?, 0o600);
         if self.saved < self.all.len() && write().is_ok() {
             self.saved = self.all.len();
         }

@@ -25,8 +25,6 @@ mod worker;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
@@ -36,7 +34,7 @@ pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, Topol
 use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
+use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files};
 
 pub(crate) use examples::run_examples;
 pub use examples::{Difference, ExampleResult};
@@ -459,16 +457,6 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
 }
 
 fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
-    replace_file(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes())
-}
-
-/// Writes a file so that a crash leaves the old or the new one. Only the owner can read its secrets.
-pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let unfinished = path.with_extension("unfinished");
-    let mut file =
-        fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
+    // Only the owner may read its secrets.
+    files::replace_with_mode(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes(), 0o600)
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{ConsumeError, Consumer, Outcome, Sequence, Start, Stopper};
 use hdrhistogram::Histogram;
 
@@ -183,7 +184,7 @@ impl Worker {
     }
 
     fn run_until_stopped(&mut self) {
-        let mut pause = SHORTEST_PAUSE;
+        let mut backoff = Backoff::new(SHORTEST_PAUSE, self.recipe.longest_pause);
         loop {
             let before = self.batch.0;
             let failure = match catch_unwind(AssertUnwindSafe(|| self.handle())) {
@@ -199,11 +200,14 @@ impl Worker {
                 break;
             }
             if self.batch.0 > before {
-                pause = SHORTEST_PAUSE;
+                backoff.reset();
             }
+            let (min_delay, failure) = match failure {
+                Failure::RetryAfter(delay, failure) => (delay, *failure),
+                failure => (Duration::ZERO, failure),
+            };
             if self.recover(failure) {
-                self.stopper.sleep(pause);
-                pause = (pause * 2).min(self.recipe.longest_pause);
+                self.stopper.sleep(backoff.next_delay().max(min_delay));
             }
         }
     }
@@ -341,8 +345,13 @@ impl Worker {
     fn recover(&mut self, failure: Failure) -> bool {
         let (begin, most) = self.batch;
         let next = self.consumer.next_sequence();
-        let (Failure::Event(reason) | Failure::Attempt(reason) | Failure::Wait(reason)) = &failure;
+        let reason = failure.reason().to_owned();
         *self.progress.error() = Some(reason.clone());
+        if matches!(failure, Failure::Rewind(_)) {
+            (self.handler, self.batch.0) = (None, self.stored);
+            let _ = self.consumer.seek(Start::At(self.stored));
+            return true;
+        }
         let is_lasting = matches!(failure, Failure::Event(_));
         if next > begin && most == 1 {
             // The last event that was read is the one that failed.
@@ -361,7 +370,7 @@ impl Worker {
                 return false;
             }
         }
-        let is_several = next > begin && most > 1;
+        let is_several = next > begin && most > 1 && !matches!(failure, Failure::Wait(_));
         if is_several {
             self.single_until = next;
         }

@@ -4,18 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use disruptor_engine::supervise::Failure;
 use disruptor_engine::{Event, Outcome, Sequence};
-
-/// Why a stage can't handle events now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
-    /// The event can never be handled.
-    Event(String),
-    /// The event may be at fault, or not. It becomes a dead letter after several attempts.
-    Attempt(String),
-    /// The event isn't at fault, so the stage waits until it works again.
-    Wait(String),
-}
 
 /// What a stage decides about an event.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use async_nats::jetstream::context::PublishError;
 use async_nats::jetstream::publish::PublishAck;
 use bytes::Bytes;
 use disruptor_engine::replica::{Batch, NoteWatch, Source};
+use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Sequence, Stream};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, StreamExt};
@@ -125,8 +126,8 @@ struct Leading<'a> {
     backlog: Backlog,
     downloads: Downloads,
     encoder: Encoder,
-    /// The pause before the next epoch. It grows while no events arrive.
-    pause: Duration,
+    /// The delay before the next epoch. It grows while no events arrive.
+    backoff: Backoff,
     /// Whether a record was refused or not answered, so that the log must be read.
     is_lost: bool,
     end: Option<End>,
@@ -184,7 +185,7 @@ impl Node {
             backlog: Backlog::new(place.dead_letters),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
-            pause: SHORTEST,
+            backoff: Backoff::new(SHORTEST, self.lease() / 10),
             end: None,
             has_all: false,
             stored: (now, 0),
@@ -415,7 +416,7 @@ impl Leading<'_> {
         match content {
             Content::Events(end) => {
                 (self.place.log, self.place.checksum, self.place.next) = (number, stamp.checksum(), end);
-                self.pause = SHORTEST;
+                self.backoff.reset();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
             // This node reads that record again, and then knows that it isn't to lead.

@@ -17,8 +17,7 @@ impl Leading<'_> {
         match self.read_back().await {
             Ok(true) => {
                 // Until the servers have elected one to lead the log, they refuse everything at once.
-                tokio::time::sleep(self.pause).await;
-                self.pause = (self.pause * 2).min(self.node.lease() / 10);
+                tokio::time::sleep(self.backoff.next_delay()).await;
                 self.voters.restart_timeouts(Instant::now());
                 self.next_voters = None;
                 self.begin_epoch().await;

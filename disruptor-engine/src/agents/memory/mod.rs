@@ -17,7 +17,7 @@ pub(super) use supervisor::{End, Place, handle_messages, run};
 use super::MessageType;
 use super::control::Control;
 use super::status::Shared;
-use crate::stream::lock;
+use crate::lock::lock;
 use crate::{Error, PublishError, Receipt};
 
 /// The ring of an engine in memory.

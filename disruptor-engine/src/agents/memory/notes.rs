@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::super::control::Control;
-use crate::stream::lock;
+use crate::lock::lock;
 
 /// A publisher notes something after it has claimed the slot, and before it publishes the message. So the
 /// ring makes each note visible with its message, and all orderings here are Relaxed.

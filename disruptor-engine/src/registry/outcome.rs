@@ -70,7 +70,7 @@ impl Exceptions {
         self.known.is_empty()
     }
 
-    pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         let record = encode(sequence, &outcome);
         files::write_at(&self.file, &self.path, &record, self.end)?;
         self.end += record.len() as u64;
@@ -80,12 +80,12 @@ impl Exceptions {
     }
 
     /// Whether it is time to forget the exceptions of removed events.
-    pub(super) fn are_many(&self) -> bool {
+    pub(crate) fn are_many(&self) -> bool {
         self.known.len() >= self.clean_from
     }
 
     /// Forgets the exceptions of events that the stream no longer has.
-    pub(super) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
+    pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let before = self.known.len();
         self.known = self.known.split_off(&first);
         self.clean_from = (2 * self.known.len()).max(CLEAN_FROM);
@@ -102,7 +102,7 @@ impl Exceptions {
     fn rewrite(&mut self) -> Result<(), Error> {
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
-        self.file = files::rewrite(&self.path, &records)?;
+        self.file = files::rewrite(&self.path, &records, None).map_err(Error::io("write", &self.path))?;
         (self.end, self.is_dirty) = (records.len() as u64, false);
         Ok(())
     }

@@ -1,19 +1,26 @@
 //! All named consumers of a stream, with their positions, outcomes and order.
 
+mod order;
+pub(crate) mod outcome;
+mod record;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
 
-use super::order;
-use super::outcome::{Exceptions, Outcome};
-use super::record::Record;
-use crate::dead::DeadLetters;
-use crate::stream::lock;
-use crate::{Error, files, notes};
+use outcome::Exceptions;
+pub use outcome::Outcome;
+use record::Record;
+
+use crate::lock::lock;
+use crate::{Error, files};
+
+/// The prefix of the consumers that hold [notes](crate::Stream::save_note).
+pub(crate) const NOTE_PREFIX: &str = "_note-";
 
 /// The file of a consumer's saved state.
 const SNAPSHOT: &str = "snapshot";
@@ -47,13 +54,13 @@ pub(crate) struct Named {
     saves: AtomicU64,
     /// Held while a state is saved: threads may save the same note at once.
     saving: Mutex<()>,
-    pub(super) is_reading: AtomicBool,
-    pub(super) stored: Mutex<Record>,
+    pub(crate) is_reading: AtomicBool,
+    stored: Mutex<Record>,
     pub(crate) exceptions: Mutex<Exceptions>,
     /// The consumers directly before it.
-    pub(super) before: Vec<Arc<Named>>,
+    pub(crate) before: Vec<Arc<Named>>,
     /// The number of events that it may be behind before the journal waits for it.
-    pub(super) max_lag: AtomicI64,
+    pub(crate) max_lag: AtomicI64,
 }
 
 impl Named {
@@ -124,7 +131,7 @@ impl Named {
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
-        files::replace(&self.directory.join(SNAPSHOT), &[&next.to_le_bytes(), state].concat())?;
+        files::replace_checksummed(&self.directory.join(SNAPSHOT), &[&next.to_le_bytes(), state].concat())?;
         self.snapshot.store(next, Ordering::Relaxed);
         self.saves.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -155,7 +162,7 @@ impl Named {
     }
 
     /// Returns the earlier consumer, direct or not, that keeps this event from it.
-    pub(super) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
+    pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
         self.before.iter().find_map(|before| {
             let exceptions = lock(&before.exceptions);
             if !exceptions.is_empty() && exceptions.get(sequence).is_some() {
@@ -167,7 +174,7 @@ impl Named {
     }
 
     /// Whether this consumer rejected the event or gave up on it.
-    pub(super) fn has_exception(&self, sequence: Sequence) -> bool {
+    pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
@@ -206,8 +213,6 @@ type ByName = BTreeMap<String, Arc<Named>>;
 pub(crate) struct Consumers {
     directory: PathBuf,
     by_name: RwLock<ByName>,
-    dead: OnceLock<DeadLetters>,
-    opening: Mutex<()>,
 }
 
 impl Consumers {
@@ -231,11 +236,11 @@ impl Consumers {
                 by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, Vec::new())?));
             }
         }
-        Ok(Self { directory, by_name: RwLock::new(by_name), dead: OnceLock::new(), opening: Mutex::new(()) })
+        Ok(Self { directory, by_name: RwLock::new(by_name) })
     }
 
     /// Returns the consumer with this name, which may be new, and marks it as reading.
-    pub(super) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
+    pub(crate) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         let consumer = self.find_or_add(&mut by_name, name)?;
         // Acquire: pairs with the Release when a consumer is dropped, so this thread sees its last position.
@@ -275,7 +280,7 @@ impl Consumers {
                 is_reading: consumer.is_read(),
             }
         };
-        let is_note = |it: &Named| it.name.starts_with(notes::PREFIX) && it.position().is_none();
+        let is_note = |it: &Named| it.name.starts_with(NOTE_PREFIX) && it.position().is_none();
         by_name.values().filter(|consumer| !is_note(consumer)).map(info).collect()
     }
 
@@ -313,22 +318,6 @@ impl Consumers {
         fs::remove_dir_all(&consumer.directory).map_err(Error::io("remove", &consumer.directory))?;
         by_name.remove(name);
         Ok(())
-    }
-
-    /// Returns the dead letters, unless no consumer has ever given up: opening them takes threads.
-    pub(crate) fn existing_dead_letters(&self) -> Result<Option<DeadLetters>, Error> {
-        let exists = self.dead.get().is_some() || self.directory.with_file_name("dead").is_dir();
-        exists.then(|| self.dead_letters()).transpose()
-    }
-
-    pub(crate) fn dead_letters(&self) -> Result<DeadLetters, Error> {
-        let _one_at_a_time = lock(&self.opening);
-        if let Some(dead) = self.dead.get() {
-            return Ok(dead.clone());
-        }
-        let stream = self.directory.parent().expect("it is in the stream's");
-        let dead = DeadLetters::open(&stream.join("dead"))?;
-        Ok(self.dead.get_or_init(|| dead).clone())
     }
 }
 

@@ -9,11 +9,9 @@ use std::time::{Duration, Instant};
 
 use event_listener::Event;
 
+use crate::registry::NOTE_PREFIX;
 use crate::stream::{StreamCore, wait};
 use crate::{Error, Stream};
-
-/// What the name of a note's consumer begins with.
-pub(crate) const PREFIX: &str = "_note-";
 
 /// How many notes were saved since the stream was opened, and how many of those are replicated.
 #[derive(Debug, Default)]
@@ -77,7 +75,7 @@ impl Stream {
     /// Returns [`Error::Name`] if the name isn't valid, and [`Error::Io`] if the note can't be written.
     pub fn save_note(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let core = self.core();
-        core.consumers.get_or_add(&format!("{PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
+        core.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
         // Release: pairs with the Acquire in `NoteWatch::saved`.
         core.notes.saved.fetch_add(1, Ordering::Release);
         core.notes.wake();
@@ -89,7 +87,7 @@ impl Stream {
     /// # Errors
     /// Returns [`Error::Damaged`] or [`Error::Io`] if the note can't be read.
     pub fn note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        let Some(note) = self.core().consumers.get(&format!("{PREFIX}{name}")) else { return Ok(None) };
+        let Some(note) = self.core().consumers.get(&format!("{NOTE_PREFIX}{name}")) else { return Ok(None) };
         Ok(note.load_snapshot()?.map(|(_, value)| value))
     }
 

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_runtime::dynamic::{DynamicProducer, Many};
 use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 
-use crate::consumer::Outcome;
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
+use crate::registry::Outcome;
 use crate::stream::{Slot, State, StreamCore, lock};
 use crate::{CommitError, Message, PublishError};
 

@@ -184,7 +184,7 @@ impl Timers {
             }
             (pending.committed, !pending.set.is_empty(), bytes)
         };
-        files::replace(&self.path, &bytes)?;
+        files::replace_checksummed(&self.path, &bytes)?;
         let mut pending = lock(&self.pending);
         (pending.saved, pending.file_has_timers) = (committed, has_timers);
         Ok(())
