@@ -1,8 +1,7 @@
 //! HTTP connections to the other servers of a cluster.
 
-use std::error::Error;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,9 +9,8 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
+use crate::outgoing::{read_certificates, tls_config};
 use crate::util::lock;
 
 /// A leader that takes longer to accept a connection is about to be replaced.
@@ -43,26 +41,14 @@ impl Connections {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = HttpsConnector::from((tcp, tls(ca_file)?));
+        let read = |path: &Path| {
+            read_certificates(path)
+                .map_err(|error| format!("cannot use the certificates in {}: {error}", path.display()))
+        };
+        let certificates = ca_file.map(read).transpose()?.unwrap_or_default();
+        let connector = HttpsConnector::from((tcp, tls_config(&certificates)));
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
         Ok(pool.insert(builder.build(connector)).clone())
     }
-}
-
-/// Trusts Mozilla's authorities and those in `ca_file`.
-fn tls(ca_file: Option<&Path>) -> Result<rustls::ClientConfig, String> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().cloned());
-    if let Some(path) = ca_file {
-        let failed =
-            |error: &dyn Error| format!("cannot use the certificates in {}: {error}", path.display());
-        for certificate in CertificateDer::pem_file_iter(path).map_err(|error| failed(&error))? {
-            roots.add(certificate.map_err(|error| failed(&error))?).map_err(|error| failed(&error))?;
-        }
-    }
-    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    Ok(builder.expect("ring has them").with_root_certificates(roots).with_no_client_auth())
 }

@@ -1,9 +1,9 @@
 //! Sends spans to a collector for OpenTelemetry: one for each request, each event that a stage handles, and
 //! each message that an agent of this process handles.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::TracerProvider;
@@ -13,12 +13,13 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Span;
+use tracing::field::Empty;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use ureq::tls::{Certificate, TlsConfig};
 
 use crate::Error;
+use crate::outgoing::http_config;
 
 /// How long the collector may take for an answer. Spans that it doesn't take are lost, and nothing waits.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +38,7 @@ impl Traces {
         let exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
-            .with_http_client(Client::new())
+            .with_http_client(Client(http_config(&[], TIMEOUT).build().into()))
             .with_timeout(TIMEOUT)
             .with_endpoint(format!("{}/v1/traces", collector.trim_end_matches('/')))
             .build()
@@ -60,31 +61,30 @@ impl Drop for Traces {
     }
 }
 
-/// Lets a request's span belong to that of its client, if the headers name one (W3C Trace Context).
-pub(crate) fn follow(span: &Span, headers: &axum::http::HeaderMap) {
-    if headers.contains_key("traceparent") {
+/// Begins the span of a request, within its client's trace if the headers name one (W3C Trace Context).
+pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
+    let span = tracing::info_span!(
+        "request",
+        method = request.method().as_str(),
+        path = request.uri().path(),
+        status = Empty,
+    );
+    if !span.is_disabled() && request.headers().contains_key("traceparent") {
         // An error means that nobody collects spans.
-        let _ = span.set_parent(TraceContextPropagator::new().extract(&HeaderExtractor(headers)));
+        let _ = span.set_parent(TraceContextPropagator::new().extract(&HeaderExtractor(request.headers())));
     }
+    span
+}
+
+/// Ends the span of a request with its response.
+pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
+    span.record("status", response.status().as_u16());
+    response
 }
 
 /// The same HTTP client as that of webhooks, on the exporter's own thread.
 #[derive(Debug)]
 struct Client(ureq::Agent);
-
-impl Client {
-    fn new() -> Self {
-        #[expect(deprecated, reason = "the other provider takes minutes to build")]
-        let crypto = Arc::new(rustls::crypto::ring::default_provider());
-        let roots = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().map(|der| Certificate::from_der(der));
-        let tls =
-            TlsConfig::builder().unversioned_rustls_crypto_provider(crypto).root_certs(roots.into()).build();
-        // Spans go to the address that the operator has given, and to no other.
-        let config = ureq::Agent::config_builder().max_redirects(0).proxy(None).tls_config(tls);
-        let config = config.timeout_global(Some(TIMEOUT));
-        Self(config.http_status_as_error(false).build().into())
-    }
-}
 
 #[async_trait::async_trait]
 impl HttpClient for Client {

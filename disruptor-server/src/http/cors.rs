@@ -1,34 +1,35 @@
-//! Lets pages of allowed origins call the server.
+//! Lets pages of allowed origins call the server, and read every response, errors included.
 
-use axum::http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_METHOD, ORIGIN, VARY,
-};
-use axum::http::{HeaderValue, Method, Request, StatusCode};
-use axum::response::{IntoResponse, Response};
+use std::convert::Infallible;
+use std::time::Duration;
 
-/// Answers the question that a browser asks before it sends a request of a page. `guard` has checked the
-/// origin.
-pub(super) fn preflight<B>(request: &Request<B>) -> Option<Response> {
-    let headers = request.headers();
-    if *request.method() != Method::OPTIONS || !headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
-        return None;
+use axum::body::Body;
+use axum::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{Method, Request, StatusCode};
+use axum::response::Response;
+use futures_util::FutureExt;
+use tower::{Layer, ServiceExt, service_fn};
+use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
+
+/// How long a browser may cache the response to a preflight request.
+const MAX_AGE: Duration = Duration::from_secs(600);
+
+/// Serves a request whose origin is allowed. Preflight requests don't reach `respond`.
+pub(super) async fn serve<F: Future<Output = Response>>(
+    request: Request<Body>,
+    respond: impl Fn(Request<Body>) -> F,
+) -> Response {
+    let cors = CorsLayer::new()
+        .allow_origin(AllowOrigin::mirror_request())
+        .allow_methods([Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE])
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers([LOCATION, RETRY_AFTER, WWW_AUTHENTICATE])
+        .max_age(MAX_AGE);
+    let is_preflight = request.method() == Method::OPTIONS;
+    let service = cors.layer(service_fn(move |request| respond(request).map(Ok::<_, Infallible>)));
+    let Ok(mut response) = service.oneshot(request).await;
+    if is_preflight {
+        *response.status_mut() = StatusCode::NO_CONTENT;
     }
-    let allowed = [
-        (ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST, DELETE")),
-        (
-            ACCESS_CONTROL_ALLOW_HEADERS,
-            HeaderValue::from_static("authorization, content-type, idempotency-key, last-event-id"),
-        ),
-        (ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600")),
-    ];
-    Some((StatusCode::NO_CONTENT, allowed).into_response())
-}
-
-/// Lets the page read the answer.
-pub(super) fn allow(origin: Option<HeaderValue>, response: &mut Response) {
-    if let Some(origin) = origin {
-        response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        response.headers_mut().append(VARY, HeaderValue::from(ORIGIN));
-    }
+    response
 }

@@ -71,17 +71,25 @@ fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<S
     Ok(token.name.clone())
 }
 
+/// Whether a request comes from a page that may call the server.
+pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    text(ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), origin, text(HOST).unwrap_or_default()))
+}
+
+fn is_allowed(settings: &Settings, origin: &str, host: &str) -> bool {
+    let is_own = origin.split_once("://").is_some_and(|(_, site)| site == host);
+    is_own || settings.origins.iter().any(|allowed| allowed == origin)
+}
+
 /// Refuses pages of other sites that call the server through the browser of somebody who can reach it.
 fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text(HOST).unwrap_or_default();
-    if let Some(origin) = text(ORIGIN) {
-        let is_own = origin.split_once("://").is_some_and(|(_, site)| site == host);
-        if !is_own && !settings.origins.iter().any(|allowed| allowed == origin) {
-            let detail = format!("pages of {} may not call this server", origin.escape_debug());
-            let help = "add the origin to `server.origins` in the configuration";
-            return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
-        }
+    if let Some(origin) = text(ORIGIN).filter(|origin| !is_allowed(settings, origin, host)) {
+        let detail = format!("pages of {} may not call this server", origin.escape_debug());
+        let help = "add the origin to `server.origins` in the configuration";
+        return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
     }
     // Without tokens, a page could reach the server under a name of its own that leads to this machine.
     if settings.tokens.is_empty() && !is_local(host) {

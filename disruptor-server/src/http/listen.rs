@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::header::ORIGIN;
 use axum::http::{Method, Request};
-use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -25,14 +23,11 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tracing::Instrument;
 
-use super::forward::{self, Caller, Detour};
+use super::answer::answer;
+use super::forward::Caller;
 use super::{Shared, cors, guard, quick};
-use crate::clients::Client;
 use crate::tls::Acceptor;
-use crate::traces;
-use crate::util::log;
 
 /// The longest time for the handshake of TLS.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -111,14 +106,22 @@ where
     let stream = tokio::io::join(Cursor::new(begun).chain(rest), writer);
     let service = TowerToHyperService::new(router);
     let reads = AtomicBool::new(false);
+    let route = |mut request: Request<Body>| {
+        request.extensions_mut().insert(Caller(client.address));
+        service.call(request).map(|Ok::<_, Infallible>(response)| response)
+    };
+    let respond = |request| answer(&app, &client, request, Instant::now(), route);
     let answer = service_fn(|request: Request<Incoming>| {
         // Relaxed: only this connection's task uses it.
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
-        let route = |mut request: Request<Body>| {
-            request.extensions_mut().insert(Caller(client.address));
-            service.call(request).map(|Ok::<_, Infallible>(response)| response)
+        let request = request.map(Body::new);
+        let response = if guard::has_allowed_origin(&app, request.headers()) {
+            // Boxed, so that the state of all other requests stays small.
+            Box::pin(cors::serve(request, respond)).left_future()
+        } else {
+            respond(request).right_future()
         };
-        answer(&app, &client, request.map(Body::new), Instant::now(), route).map(Ok::<_, Infallible>)
+        response.map(Ok::<_, Infallible>)
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
@@ -142,65 +145,4 @@ where
             let _ = connection.await;
         }
     }
-}
-
-/// Answers a request with what `route` returns, if the client may send it.
-pub(super) async fn answer<B, F>(
-    app: &Shared,
-    client: &Client,
-    request: Request<B>,
-    started: Instant,
-    route: impl FnOnce(Request<B>) -> F,
-) -> Response
-where
-    B: Into<Body>,
-    F: Future<Output = Response>,
-{
-    let line = app.logs().then(|| format!("{} {}", request.method(), request.uri().path().escape_debug()));
-    let (mut holder, mut origin) = (None, None);
-    let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
-    let caller = Caller(forwarded_for.unwrap_or(client.address));
-    let mut response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
-        Err(failure) => failure.into_response(),
-        Ok(name) => {
-            (holder, origin) = (name, request.headers().get(ORIGIN).cloned());
-            let detour = match cors::preflight(&request) {
-                Some(response) => Some(Detour::Respond(response)),
-                None => forward::detour(app, request.method(), request.uri(), request.headers()).await,
-            };
-            match detour {
-                Some(Detour::Respond(response)) => response,
-                Some(Detour::Forward(leader)) => {
-                    // Boxed, so that the state of all other requests stays small.
-                    let forwarded = Box::pin(leader.forward(app, caller, request.map(Into::into)));
-                    forwarded.await.unwrap_or_else(IntoResponse::into_response)
-                }
-                None => {
-                    let span = tracing::info_span!(
-                        "request",
-                        method = request.method().as_str(),
-                        path = request.uri().path(),
-                        status = tracing::field::Empty,
-                    );
-                    if span.is_disabled() {
-                        route(request).await
-                    } else {
-                        traces::follow(&span, request.headers());
-                        let response = route(request).instrument(span.clone()).await;
-                        span.record("status", response.status().as_u16());
-                        response
-                    }
-                }
-            }
-        }
-    };
-    cors::allow(origin, &mut response);
-    let status = response.status().as_u16();
-    app.counters.answers[usize::from(status / 100).min(5)].fetch_add(1, Ordering::Relaxed);
-    if let Some(line) = line {
-        let by = holder.as_deref().unwrap_or("-");
-        let ms = started.elapsed().as_secs_f64() * 1e3;
-        log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
-    }
-    response
 }

@@ -1,6 +1,7 @@
 //! The REST API.
 
 mod agents;
+mod answer;
 mod change;
 mod cluster;
 mod cors;

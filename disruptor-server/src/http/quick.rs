@@ -1,6 +1,6 @@
-//! Serves connections for as long as they only publish small requests, which are most of all. A library for
-//! HTTP prepares each request for everything that HTTP offers, and takes half of the processor time of such a
-//! request. Whatever is unusual is left to it.
+//! The fast path for small publish requests, on which hyper would spend half of the processor time. At the
+//! first request of any other kind, the connection goes to hyper for good. `tests/api/paths.rs` compares the
+//! two.
 
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
@@ -9,7 +9,9 @@ use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Bytes;
-use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{
+    CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName, ORIGIN, TRANSFER_ENCODING, UPGRADE,
+};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, BytesMut};
@@ -18,18 +20,18 @@ use httparse::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Shared;
-use super::listen::answer;
+use super::answer::answer;
 use super::publish::{self, PublishQuery};
 use crate::app::App;
 use crate::clients::Client;
 
-/// The most bytes of a request that is served here.
-const LONGEST: usize = 32 << 10;
+/// The size of the largest request that is served here, with its head.
+const MAX_REQUEST_BYTES: usize = 32 << 10;
 
 /// The number of bytes that are read at a time.
-const PART: usize = 4 << 10;
+const READ_BYTES: usize = 4 << 10;
 
-const MOST_HEADERS: usize = 32;
+const MAX_HEADERS: usize = 32;
 
 /// Answers requests until one comes that isn't served here. Returns what has been read of that, or `None` if
 /// the connection has ended. A stop of the server must wake this task.
@@ -47,7 +49,7 @@ where
             Ok(Some(request)) => request,
             Err(Unusual) => return Some(read.freeze()),
             Ok(None) => {
-                read.reserve(PART);
+                read.reserve(READ_BYTES);
                 let mut reading = pin!(stream.read_buf(&mut read));
                 let bytes = poll_fn(|context| {
                     if let Poll::Ready(bytes) = reading.as_mut().poll(context) {
@@ -99,11 +101,11 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
     if read.is_empty() {
         return Ok(None);
     }
-    let mut headers = [const { MaybeUninit::uninit() }; MOST_HEADERS];
+    let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut head = httparse::Request::new(&mut []);
     let begin = match head.parse_with_uninit_headers(read, &mut headers) {
         Ok(Status::Complete(begin)) => begin,
-        Ok(Status::Partial) if read.len() < LONGEST => return Ok(None),
+        Ok(Status::Partial) if read.len() < MAX_REQUEST_BYTES => return Ok(None),
         _ => return Err(Unusual),
     };
     let path = head.path.unwrap_or_default();
@@ -111,7 +113,7 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
         return Err(Unusual);
     }
     let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;
-    if begin + length > LONGEST {
+    if begin + length > MAX_REQUEST_BYTES {
         return Err(Unusual);
     }
     if read.len() < begin + length {
@@ -139,7 +141,7 @@ fn read_headers(headers: &[httparse::Header<'_>]) -> Option<(HeaderMap, usize)> 
             length = Some(digits.parse().ok()?);
         }
         let keeps = name == CONNECTION && header.value.eq_ignore_ascii_case(b"keep-alive");
-        if !keeps && [CONNECTION, EXPECT, TRANSFER_ENCODING, UPGRADE].contains(&name) {
+        if !keeps && [CONNECTION, EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(&name) {
             return None;
         }
         map.append(name, HeaderValue::from_bytes(header.value).ok()?);

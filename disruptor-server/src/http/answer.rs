@@ -1,0 +1,58 @@
+//! What happens to every request, on the fast path and through hyper: checks, forwarding to the leader, its
+//! span, the counters and the log.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::http::Request;
+use axum::response::{IntoResponse, Response};
+
+use super::forward::{self, Caller, Detour};
+use super::{Shared, guard};
+use crate::clients::Client;
+use crate::traces;
+use crate::util::log;
+
+/// Answers a request with what `route` returns, if the client may send it and this server serves it.
+pub(super) async fn answer<B, F>(
+    app: &Shared,
+    client: &Client,
+    request: Request<B>,
+    started: Instant,
+    route: impl FnOnce(Request<B>) -> F,
+) -> Response
+where
+    B: Into<Body>,
+    F: Future<Output = Response>,
+{
+    let line = app.logs().then(|| format!("{} {}", request.method(), request.uri().path().escape_debug()));
+    let span = traces::request_span(&request);
+    let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
+    let caller = Caller(forwarded_for.unwrap_or(client.address));
+    let mut holder = None;
+    let response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
+        Err(failure) => failure.into_response(),
+        Ok(name) => {
+            holder = name;
+            match forward::detour(app, request.method(), request.uri(), request.headers()).await {
+                Some(Detour::Respond(response)) => response,
+                Some(Detour::Forward(leader)) => {
+                    // Boxed, so that the state of all other requests stays small.
+                    let forwarded = Box::pin(leader.forward(app, caller, request.map(Into::into)));
+                    forwarded.await.unwrap_or_else(IntoResponse::into_response)
+                }
+                None => route(request).await,
+            }
+        }
+    };
+    let status = response.status().as_u16();
+    // Relaxed: the counter guards no other data.
+    app.counters.answers[usize::from(status / 100).min(5)].fetch_add(1, Ordering::Relaxed);
+    if let Some(line) = line {
+        let by = holder.as_deref().unwrap_or("-");
+        let ms = started.elapsed().as_secs_f64() * 1e3;
+        log(format_args!("{} {by} {line} {status} {ms:.1} ms", caller.0));
+    }
+    traces::end_with(span, response)
+}
