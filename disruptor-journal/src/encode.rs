@@ -73,8 +73,8 @@ impl Extend<u8> for Encoder<'_> {
     }
 }
 
-/// An event that can be journaled. Equal events must encode to equal bytes: a replay into a pipeline compares
-/// them.
+/// An event that can be journaled. In one build, equal events must encode to equal bytes: the journal compares
+/// them when a shared ring delivers an event again.
 ///
 /// ```
 /// use disruptor_journal::{BoxError, Encode, Encoder};

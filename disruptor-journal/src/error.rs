@@ -115,6 +115,24 @@ pub enum Error {
         /// Its sequence in the journal.
         sequence: Sequence,
     },
+    /// A replay was begun in a shared ring that has had events before, or has been interrupted there. The
+    /// stages that outlived the replaying process would get events twice, or miss some.
+    #[error(
+        "the shared ring has outlived an earlier process, so a replay would leave its stages with the wrong \
+         state: stop all processes of the pipeline, create the ring with `Options::discard`, and replay into \
+         the new one"
+    )]
+    RingInUse,
+    /// After a restart, a shared ring has delivered an event again, and the journal has another one there.
+    #[error(
+        "the shared ring delivers the event with sequence {sequence} again, but the journal holds another one \
+         there: the journal was changed, or events are encoded differently, since the stage's process died; \
+         restart the earlier build, or create the ring with `Options::discard` and replay into it"
+    )]
+    RingDiffers {
+        /// Its sequence in the journal.
+        sequence: Sequence,
+    },
     /// The pipeline has ended and accepts no events.
     #[error(transparent)]
     Closed(#[from] disruptor_runtime::Closed),

@@ -1,5 +1,6 @@
 //! The journal's writer.
 
+mod shared_ring;
 mod stage;
 
 use std::fs;
@@ -23,7 +24,7 @@ use crate::recover::{self, Listing, Survey, Surveyed, Torn};
 use crate::replay::{Replay, Resuming};
 pub use stage::With;
 
-use crate::retention::SealedSegment;
+use crate::retention::{Expiry, SealedSegment};
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
 use crate::storage::{self, Directory};
@@ -47,6 +48,8 @@ pub struct Journal {
     opened: Sequence,
     pub(crate) resuming: Option<Resuming>,
     pub(crate) turn: stage::Turn,
+    shared_ring: Option<shared_ring::SharedRing>,
+    expiry: Option<Expiry>,
     _lock: WriterLock,
 }
 
@@ -113,8 +116,8 @@ impl Journal {
     /// Prepares a replay of the events from this sequence on into the pipeline whose first stage this journal
     /// is.
     ///
-    /// The journal recognises these events when they reach its stage: it compares each with the stored one
-    /// and doesn't write it again. New events are written after the last of them.
+    /// The journal recognises these events when they reach its stage: it doesn't write them again,
+    /// and writes new events after the last of them. A shared ring must be new for this.
     ///
     /// 1. Open the journal, and load a snapshot if there is one.
     /// 2. `let mut replay = journal.resume(sequence)?;`
@@ -129,14 +132,30 @@ impl Journal {
         if self.writer.next() != self.opened || !self.writer.is_idle() {
             return Err(Error::Options("a journal is resumed before it takes new events".to_owned()));
         }
-        let replay = || {
-            let shared = Arc::clone(self.writer.shared());
-            Replay::new(&self.history, from, self.opened, Some(shared))
-        };
-        let (replay, check) = (replay()?, replay()?);
-        let (resuming, replay) = Resuming::new(check, replay);
+        let (resuming, replay) = Resuming::replayed(self.replay(from)?, self.replay(from)?);
         self.resuming = (from < self.opened).then_some(resuming);
         Ok(replay)
+    }
+
+    /// Reads the events that the journal had when it was opened. Retention keeps them meanwhile.
+    fn replay(&self, from: Sequence) -> Result<Replay, Error> {
+        Replay::new(&self.history, from, self.opened, Some(Arc::clone(self.writer.shared())))
+    }
+
+    /// Removes the events that [`Retention::Age`](crate::Retention::Age) no longer keeps, also if nothing is
+    /// being written. Call it between batches, about ten times in that age. As a stage, the journal calls it
+    /// on each timeout of its wait.
+    ///
+    /// Only whole segments are removed, so this starts a new segment once the current one has had events for
+    /// a quarter of the age.
+    ///
+    /// # Errors
+    /// [`Error::Io`] if the journal can't be written. It refuses everything after that.
+    pub fn apply_retention(&mut self) -> Result<(), Error> {
+        let is_ready = self.failed.is_none() && self.writer.is_idle();
+        let Some(expiry) = self.expiry.as_mut().filter(|_| is_ready) else { return Ok(()) };
+        let last_written = expiry.is_due(self.writer.segment_events(), SystemTime::now());
+        self.writer.expire(last_written).map_err(|error| self.fails(error))
     }
 
     /// Appends an event. With `end_of_batch` the batch is written and synced once; it is then as durable as
@@ -162,8 +181,19 @@ impl Journal {
         end_of_batch: bool,
         encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
     ) -> Result<(), Error> {
+        self.append_from(None, end_of_batch, encode)
+    }
+
+    /// Appends an event. `slot` is its sequence in the ring, if the caller knows that.
+    #[inline(always)]
+    fn append_from(
+        &mut self,
+        slot: Option<Sequence>,
+        end_of_batch: bool,
+        encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
+    ) -> Result<(), Error> {
         if self.failed.is_some() || self.resuming.is_some() {
-            self.passes(encode)?;
+            self.passes(slot, end_of_batch, encode)?;
         } else if let Err(error) = self.writer.push(encode) {
             return Err(self.fails(error));
         }
@@ -175,20 +205,23 @@ impl Journal {
         self.writer.commit().map_err(|error| self.fails(error))
     }
 
-    /// Handles an event of a journal that has failed, or that is replayed and so is already stored.
+    /// Handles an event of a journal that has failed, or that is already stored.
     #[cold]
-    fn passes(&mut self, encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>) -> Result<(), Error> {
+    fn passes(
+        &mut self,
+        slot: Option<Sequence>,
+        end_of_batch: bool,
+        encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
+    ) -> Result<(), Error> {
         if let Some(reason) = &self.failed {
             return Err(Error::Failed(reason.clone()));
         }
-        match self.resuming.as_mut().map_or(Ok(true), |resuming| resuming.compare(encode)) {
-            Ok(false) => Ok(()),
-            Ok(true) => {
-                self.resuming = None;
-                Ok(())
-            }
-            Err(error) => Err(self.fails(error)),
-        }
+        let passed = self.resuming.as_mut().map_or(Ok(true), |resuming| resuming.pass(slot, encode));
+        let recorded = passed.and_then(|is_last| {
+            self.resuming.take_if(|_| is_last);
+            if is_last || end_of_batch { self.end_shared_batch() } else { Ok(()) }
+        });
+        recorded.map_err(|error| self.fails(error))
     }
 
     /// Refuses everything from now on, and discards the batch.
@@ -268,6 +301,8 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     let next = survey.chain.next();
     let mut prepared = cut(&survey, directory, &factory)?;
     let (last, before) = survey.segments.split_last().expect("a survey has a segment");
+    let first = if last.end > last.first { last.first } else { next };
+    let expiry = Expiry::new(options.retention, &SealedSegment { end: next, ..full(last) }, first);
     let full = before.iter().map(full).collect();
     let segment = match begun {
         Some(segment) => segment,
@@ -277,7 +312,7 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     let progress = ProgressFile::open(directory, survey.journal)?;
     let shared = Arc::new(Shared::new(next, progress));
     let helper = Helper::start(options, factory, &shared, &segment, full, prepared.take())?;
-    let start = WriterStart { at: last.end_offset, index: last.index.clone(), next, segment };
+    let start = WriterStart { at: last.end_offset, index: last.index.clone(), first, next, segment };
     let config = WriterConfig {
         journal: survey.journal,
         epoch: survey.chain.epoch + 1,
@@ -299,6 +334,8 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
         opened: next,
         resuming: None,
         turn: stage::Turn::default(),
+        shared_ring: None,
+        expiry,
         _lock: lock,
     })
 }

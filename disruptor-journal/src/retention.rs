@@ -1,5 +1,6 @@
 //! Which segments are kept.
 
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
@@ -16,7 +17,8 @@ pub enum Retention {
     /// At most this many bytes of segments, if the current one and the one before allow it. This may remove
     /// events that no snapshot covers.
     Size(u64),
-    /// Events written within this time. This may remove events that no snapshot covers.
+    /// Events written within this time. This may remove events that no snapshot covers. Unless events keep
+    /// filling segments, it needs [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
@@ -29,6 +31,39 @@ pub(crate) struct SealedSegment {
     pub(crate) end: Sequence,
     /// When the last event was written, or a little later.
     pub(crate) ended: SystemTime,
+}
+
+/// Decides when the current segment is sealed early, so that its events can expire.
+#[derive(Debug)]
+pub(crate) struct Expiry {
+    age: Duration,
+    /// The segment's events at the last look.
+    events: Range<Sequence>,
+    /// When the first and the last of them were noticed.
+    noticed: (SystemTime, SystemTime),
+}
+
+impl Expiry {
+    /// Returns `None` unless events expire. The journal was opened with the `current` segment, whose first
+    /// event is `first`.
+    pub(crate) fn new(retention: Retention, current: &SealedSegment, first: Sequence) -> Option<Self> {
+        let Retention::Age(age) = retention else { return None };
+        // Nobody knows when its first event was written. Assuming the worst keeps restarts from delaying it.
+        Some(Self { age, events: first..current.end, noticed: (SystemTime::UNIX_EPOCH, current.ended) })
+    }
+
+    /// Looks at the events of the current segment. If it is time to seal it, returns when the last one was
+    /// written, or a little later.
+    pub(crate) fn is_due(&mut self, events: Range<Sequence>, now: SystemTime) -> Option<SystemTime> {
+        if events.start != self.events.start || self.events.is_empty() {
+            self.noticed = (now, now);
+        } else if events.end != self.events.end {
+            self.noticed.1 = now;
+        }
+        self.events = events;
+        let is_old = now.duration_since(self.noticed.0).is_ok_and(|age| age >= self.age / 4);
+        (is_old && !self.events.is_empty()).then_some(self.noticed.1)
+    }
 }
 
 impl Retention {
@@ -87,6 +122,21 @@ mod tests {
 
     fn surplus(retention: Retention, snapshot: Option<Sequence>) -> usize {
         retention.surplus(&full(), 150, snapshot, SystemTime::UNIX_EPOCH + SECOND * 5)
+    }
+
+    #[test]
+    fn a_segment_is_sealed_a_quarter_of_the_age_after_its_first_event() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + SECOND * seconds;
+        let opened = |end| SealedSegment { id: 1, size: 100, end, ended: at(50) };
+        let mut expiry = Expiry::new(Retention::Age(SECOND * 40), &opened(5), 5).expect("events expire");
+        assert_eq!(expiry.is_due(5..5, at(900)), None, "it has no event");
+        assert_eq!(expiry.is_due(5..6, at(1_000)), None);
+        assert_eq!(expiry.is_due(5..9, at(1_004)), None);
+        assert_eq!(expiry.is_due(5..9, at(1_010)), Some(at(1_004)));
+        assert_eq!(expiry.is_due(9..10, at(1_019)), None, "it is another segment");
+
+        let mut restarted = Expiry::new(Retention::Age(SECOND * 40), &opened(7), 5).expect("events expire");
+        assert_eq!(restarted.is_due(5..7, at(51)), Some(at(50)));
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Snapshots {
             let _ = unfinished.remove();
         }
         written?;
-        helper.retain();
+        helper.retain(None);
         Ok(())
     }
 

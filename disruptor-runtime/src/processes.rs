@@ -1,7 +1,8 @@
-//! What a pipeline needs so that several processes can run its stages. The crate `disruptor-ipc` uses this,
-//! and nobody else should.
+//! What a pipeline needs so that several processes can run its stages. This is for `disruptor-ipc` and
+//! `disruptor-journal` only.
 
 use crate::Sequence;
+pub use crate::checkpoint::Checkpoint;
 pub use crate::member::{Member, Present};
 use crate::memory::StageWords;
 use crate::monitor::Position;

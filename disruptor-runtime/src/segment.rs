@@ -35,6 +35,11 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     /// Returns true if this process has made the segment, so that nobody has written to it.
     fn is_new(&self) -> bool;
 
+    /// Returns a number that is the same in all processes, and that no other segment has.
+    fn id(&self) -> u128 {
+        0
+    }
+
     /// Takes the poller with this word for this process. Returns false if another one has it.
     fn take_poller(&self, word: usize) -> bool;
 

@@ -4,6 +4,7 @@ pub(crate) mod frame;
 pub(crate) mod names;
 pub(crate) mod progress;
 pub(crate) mod reader;
+pub(crate) mod ring;
 pub(crate) mod segment;
 pub(crate) mod snapshot;
 

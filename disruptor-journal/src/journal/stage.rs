@@ -19,6 +19,8 @@ pub(crate) struct Turn {
     last: Sequence,
     /// A batch has begun, and its first event is due.
     begins: bool,
+    /// A stage that is a closure has had an event of a batch, but not its last one.
+    is_in_batch: bool,
 }
 
 impl Journal {
@@ -40,7 +42,7 @@ impl Journal {
     /// # }
     /// ```
     pub fn stage<T: Encode + ?Sized>(&mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        |event: &T, end_of_batch| Ok(self.append(event, end_of_batch)?)
+        |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
     }
 
     /// As [`stage`](Self::stage), with a function that encodes the stage's argument.
@@ -48,19 +50,32 @@ impl Journal {
         &mut self,
         mut encode: impl FnMut(&T, &mut Encoder<'_>) -> Result<(), BoxError> + Send,
     ) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        move |event: &T, end_of_batch| Ok(self.append_with(end_of_batch, |into| encode(event, into))?)
+        move |event: &T, end_of_batch| self.argument(end_of_batch, |into| encode(event, into))
     }
 
     /// As [`stage`](Self::stage), but owns the journal. The journal closes when the pipeline drops its
     /// handlers.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        move |event: &T, end_of_batch| Ok(self.append(event, end_of_batch)?)
+        move |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
     }
 
     /// Returns a [`Handler`] with a function that encodes the events, for types that don't implement
     /// [`Encode`].
     pub fn with<F>(self, encode: F) -> With<F> {
         With { journal: self, encode }
+    }
+
+    /// Journals the argument of a stage that is a closure, and so doesn't know the ring's sequences.
+    #[inline(always)]
+    fn argument(
+        &mut self,
+        end_of_batch: bool,
+        encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
+    ) -> Result<(), Fatal> {
+        if !std::mem::replace(&mut self.turn.is_in_batch, !end_of_batch) {
+            self.begin_shared_batch().map_err(|error| self.fails(error))?;
+        }
+        Ok(self.append_with(end_of_batch, encode)?)
     }
 
     /// Journals an event of the ring.
@@ -83,7 +98,7 @@ impl Journal {
             };
         }
         self.turn.last = sequence;
-        self.append_with(end_of_batch, encode).map_err(Fatal::from)?;
+        self.append_from(Some(sequence), end_of_batch, encode).map_err(Fatal::from)?;
         if self.writer.is_empty() {
             // The event is written, since its batch has ended or is large, or was already stored, since it is
             // replayed.
@@ -98,14 +113,18 @@ impl Journal {
     #[inline(never)]
     fn begin(&mut self, sequence: Sequence) -> HandlerResult {
         self.turn.begins = false;
-        if self.writer.is_idle() {
-            return Ok(());
+        if !self.writer.is_idle() {
+            if sequence > self.turn.last {
+                return Err(Fatal::from(self.fails(Error::EndMissed { sequence })).into());
+            }
+            self.writer.rewind();
         }
-        if sequence > self.turn.last {
-            return Err(Fatal::from(self.fails(Error::EndMissed { sequence })).into());
-        }
-        self.writer.rewind();
-        Ok(())
+        self.begin_shared_batch().map_err(|error| Fatal::from(self.fails(error)).into())
+    }
+
+    fn timeout(&mut self) {
+        // The next event reports a failure.
+        let _ = self.apply_retention();
     }
 
     fn start(&mut self) {
@@ -129,6 +148,10 @@ impl<E: Encode> Handler<E> for Journal {
     #[inline(always)]
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         self.event(sequence, end_of_batch, |into| event.encode(into))
+    }
+
+    fn on_timeout(&mut self, _: Sequence) {
+        self.timeout();
     }
 }
 
@@ -165,5 +188,9 @@ impl<E, F: FnMut(&E, &mut Encoder<'_>) -> Result<(), BoxError>> Handler<E> for W
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         let Self { journal, encode } = self;
         journal.event(sequence, end_of_batch, |into| encode(event, into))
+    }
+
+    fn on_timeout(&mut self, _: Sequence) {
+        self.journal.timeout();
     }
 }

@@ -11,7 +11,8 @@ impl Replay {
     ///
     /// # Errors
     /// [`Error::Closed`] if the pipeline has ended; [`Error::Decode`], where the event isn't published;
-    /// otherwise as [`next_event`](Self::next_event). Earlier events stay published.
+    /// [`Error::RingInUse`] if the replay is that of [`resume`](crate::Journal::resume) and the ring is a
+    /// shared one that has had events before; otherwise as [`next_event`](Self::next_event). Earlier events stay published.
     pub fn replay_into<P>(&mut self, producer: &mut P) -> Result<u64, Error>
     where
         P: Publisher<Event: Decode>,
@@ -28,12 +29,19 @@ impl Replay {
         producer: &mut P,
         mut decode: impl FnMut(&mut P::Event, &[u8]) -> Result<(), BoxError>,
     ) -> Result<u64, Error> {
+        let (handed, is_shared) = (self.handed.clone(), producer.is_shared());
         let mut published = 0;
         while let Some(event) = self.next_event()? {
             let sequence = event.sequence;
-            producer
-                .publish_if(|slot| decode(slot, event.bytes))?
-                .map_err(|source| Error::Decode { sequence, source })?;
+            producer.publish_numbered(|into, slot| {
+                let placed = handed.as_ref().filter(|handed| handed.belongs_at(sequence, slot));
+                if is_shared && handed.is_some() && placed.is_none() {
+                    return Err(Error::RingInUse);
+                }
+                decode(into, event.bytes).map_err(|source| Error::Decode { sequence, source })?;
+                placed.inspect(|handed| handed.place(sequence));
+                Ok(())
+            })??;
             published += 1;
         }
         Ok(published)

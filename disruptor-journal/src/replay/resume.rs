@@ -1,4 +1,4 @@
-//! A replay into the journal's own pipeline.
+//! Recognises stored events that reach the journal's stage again, so that they aren't written twice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -10,52 +10,125 @@ use crate::buffer::Buffer;
 use crate::encode::Encoder;
 use crate::error::Error;
 
-/// The sequence after the last event that the replay has handed out.
-#[derive(Debug, Default)]
-pub(crate) struct Handed(AtomicI64);
+/// How far a replay into the journal's own pipeline has come.
+#[derive(Debug)]
+pub(crate) struct Handed {
+    /// The event that belongs at the ring's sequence 0.
+    from: Sequence,
+    /// The sequence after the last event that the replay has handed out.
+    read: AtomicI64,
+    /// The replay has itself decoded every event below this one into its place in the ring.
+    placed: AtomicI64,
+}
 
 impl Handed {
     #[inline]
     pub(super) fn hand(&self, sequence: Sequence) {
         // Release: pairs with the Acquire in `compare`. The event is published later, so its stage sees this
         // store.
-        self.0.store(sequence + 1, Ordering::Release);
+        self.read.store(sequence + 1, Ordering::Release);
+    }
+
+    /// Whether this event belongs at this sequence of the ring.
+    #[inline]
+    pub(super) fn belongs_at(&self, sequence: Sequence, slot: Sequence) -> bool {
+        slot == sequence - self.from
+    }
+
+    /// Records that the event is decoded into its place.
+    #[inline]
+    pub(super) fn place(&self, sequence: Sequence) {
+        // Release: pairs with the Acquire in `pass`, as in `hand`.
+        self.placed.store(sequence + 1, Ordering::Release);
     }
 }
 
-/// Checks that the replayed events equal the stored ones.
+/// The stored events that the journal's stage expects next.
 #[derive(Debug)]
 pub(crate) struct Resuming {
-    /// Reads the stored events a second time, for the comparison.
+    /// Reads the stored events a second time, as far as they have to be compared.
     held: Replay,
-    handed: Arc<Handed>,
+    next: Sequence,
+    /// `None` if the events come from a shared ring that has outlived the stage's process.
+    handed: Option<Arc<Handed>>,
+    /// The last value of [`Handed::placed`] that was loaded.
+    placed: Sequence,
     encoded: Buffer,
 }
 
 impl Resuming {
-    /// Joins two replays of the same events: one for the journal's stage, one for the caller.
-    pub(crate) fn new(held: Replay, mut replay: Replay) -> (Self, Replay) {
-        let handed = Arc::new(Handed::default());
-        replay.handed = Some(Arc::clone(&handed));
-        (Self { held, handed, encoded: Buffer::new() }, replay)
+    /// Expects the events of `held`, which are still in a shared ring.
+    pub(crate) fn redelivered(held: Replay) -> Self {
+        let next = held.next_sequence();
+        Self { held, next, handed: None, placed: next, encoded: Buffer::new() }
     }
 
-    /// Compares an event with the stored one. True if it is the last replayed event.
-    pub(crate) fn compare(
+    /// Joins two replays of the same events: one for the journal's stage, one for the caller.
+    pub(crate) fn replayed(held: Replay, mut replay: Replay) -> (Self, Replay) {
+        let from = held.next_sequence();
+        let handed = Arc::new(Handed { from, read: from.into(), placed: from.into() });
+        replay.handed = Some(Arc::clone(&handed));
+        (Self { handed: Some(handed), ..Self::redelivered(held) }, replay)
+    }
+
+    pub(crate) fn is_replay(&self) -> bool {
+        self.handed.is_some()
+    }
+
+    /// The sequence of the event that is expected next.
+    pub(crate) fn next_sequence(&self) -> Sequence {
+        self.next
+    }
+
+    /// Whether no event has come yet.
+    pub(crate) fn is_at_start(&self) -> bool {
+        self.handed.as_ref().is_some_and(|handed| handed.from == self.next)
+    }
+
+    /// Checks that an event is the expected one. `slot` is its sequence in the ring, if the stage knows that.
+    /// Returns true after the last one.
+    ///
+    /// An event that the replay has decoded into its place needs no comparison, so a newer build may encode it
+    /// in another way.
+    pub(crate) fn pass(
         &mut self,
+        slot: Option<Sequence>,
         encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
     ) -> Result<bool, Error> {
-        let sequence = self.held.next_sequence();
-        // Acquire: pairs with the Release in `hand`.
-        if self.handed.0.load(Ordering::Acquire) <= sequence {
-            return Err(Error::NotReplayed { sequence });
+        let is_placed = self.handed.as_ref().is_some_and(|handed| {
+            if self.placed <= self.next {
+                // Acquire: pairs with the Release in `place`.
+                self.placed = handed.placed.load(Ordering::Acquire);
+            }
+            self.placed > self.next && slot.is_none_or(|slot| handed.belongs_at(self.next, slot))
+        });
+        if !is_placed {
+            self.compare(encode)?;
         }
+        self.next += 1;
+        Ok(self.next == self.held.end())
+    }
+
+    fn compare(
+        &mut self,
+        encode: impl FnOnce(&mut Encoder<'_>) -> Result<(), BoxError>,
+    ) -> Result<(), Error> {
+        let sequence = self.next;
+        let differs = match &self.handed {
+            // Acquire: pairs with the Release in `hand`.
+            Some(handed) if handed.read.load(Ordering::Acquire) <= sequence => {
+                return Err(Error::NotReplayed { sequence });
+            }
+            Some(_) => Error::NotReplayed { sequence },
+            None => Error::RingDiffers { sequence },
+        };
         self.encoded.clear();
         encode(&mut Encoder(&mut self.encoded)).map_err(|source| Error::Encode { sequence, source })?;
-        let held = self.held.next_event()?;
-        if held.is_none_or(|held| held.bytes != &*self.encoded) {
-            return Err(Error::NotReplayed { sequence });
+        while let Some(held) = self.held.next_event()? {
+            if held.sequence == sequence {
+                return if held.bytes == &*self.encoded { Ok(()) } else { Err(differs) };
+            }
         }
-        Ok(self.held.next_sequence() == self.held.end())
+        Err(differs)
     }
 }

@@ -30,12 +30,12 @@ enum Task {
     Make(u64, SyncSender<Result<Segment, Error>>),
     /// Fill the current segment at least up to this offset, and answer with how far it is filled.
     Fill(u64, SyncSender<Result<u64, Error>>),
-    /// A segment is full, and `current` is written from now on.
-    Full { full: SealedSegment, index: Index, current: Segment },
+    /// A segment is sealed with `used` bytes, and `current` is written from now on.
+    Full { full: SealedSegment, used: u64, index: Index, current: Segment },
     /// Sync all that is written, and answer.
     Sync(SyncSender<Result<(), Error>>),
-    /// Apply retention: there is a new snapshot.
-    Retain,
+    /// Apply retention. The segment with this number is known to have a durable frame.
+    Retain(Option<u64>),
     /// End the thread.
     End,
 }
@@ -58,10 +58,10 @@ impl HelperHandle {
         answered.recv().map_err(|_| gone())?
     }
 
-    /// Applies retention.
-    pub(crate) fn retain(&self) {
+    /// Applies retention. `begun` is the current segment, if that is known to have a durable frame.
+    pub(crate) fn retain(&self, begun: Option<u64>) {
         // A helper that is gone keeps everything.
-        let _ = self.0.send(Task::Retain);
+        let _ = self.0.send(Task::Retain(begun));
     }
 }
 
@@ -131,8 +131,14 @@ impl Helper {
     }
 
     /// Tells the helper that a segment is full and `current` is written from now on.
-    pub(crate) fn full(&self, full: SealedSegment, index: Index, current: &Segment) -> Result<(), Error> {
-        self.handle()?.0.send(Task::Full { full, index, current: current.clone() }).map_err(|_| gone())
+    pub(crate) fn full(
+        &self,
+        full: SealedSegment,
+        used: u64,
+        index: Index,
+        current: &Segment,
+    ) -> Result<(), Error> {
+        self.handle()?.0.send(Task::Full { full, used, index, current: current.clone() }).map_err(|_| gone())
     }
 
     /// Ends the thread after its last task.
@@ -212,8 +218,8 @@ impl Work {
             Task::Fill(to, answer) => {
                 let _ = answer.send(self.supply.fill(to));
             }
-            Task::Full { full, index, current } => {
-                self.supply.advance(&current);
+            Task::Full { full, used, index, current } => {
+                self.supply.advance(&current, (used < full.size).then_some(used));
                 let before = std::mem::replace(&mut self.current, current);
                 // An index that cannot be written only makes replays slower.
                 let _ = index_file::write(
@@ -227,7 +233,7 @@ impl Work {
                     self.unsynced.push(before);
                     self.sync_full();
                 }
-                self.retain();
+                self.retain(None);
             }
             Task::Sync(answer) => {
                 // With `SyncPolicy::Batch` only the stage syncs: it must see every failure itself.
@@ -237,7 +243,7 @@ impl Work {
                 let failed = || Err(Error::Failed("a sync has failed".to_owned()));
                 let _ = answer.send(if self.failed { failed() } else { Ok(()) });
             }
-            Task::Retain => self.retain(),
+            Task::Retain(begun) => self.retain(begun),
             Task::End => self.ended = true,
         }
     }
@@ -281,7 +287,7 @@ impl Work {
 
     /// Removes the segments and snapshots that are not kept. What fails is tried again after the next
     /// segment: it costs room, and no event.
-    fn retain(&mut self) {
+    fn retain(&mut self, begun: Option<u64>) {
         let Ok(listing) = Listing::of(&self.supply.factory.directory) else { return };
         let kept = listing.snapshots.len().saturating_sub(self.options.snapshots_kept);
         for (_, path) in &listing.snapshots[..kept] {
@@ -289,9 +295,10 @@ impl Work {
         }
         let oldest =
             listing.snapshots[kept..].first().and_then(|(sequence, _)| Sequence::try_from(*sequence).ok());
-        // The newest full segment stays. It alone tells the next sequence while the current one has no frame.
-        let candidates = &self.full[..self.full.len().saturating_sub(1)];
-        let rest = self.current.size + self.full.last().map_or(0, |segment| segment.size);
+        // The newest full segment alone tells the next sequence while the current one has no durable frame.
+        let stays = usize::from(begun != Some(self.current.id));
+        let (candidates, newest) = self.full.split_at(self.full.len().saturating_sub(stays));
+        let rest = self.current.size + newest.first().map_or(0, |segment| segment.size);
         let surplus = self.options.retention.surplus(candidates, rest, oldest, SystemTime::now());
         let mut spares = listing.spares.len();
         let mut total = rest + candidates.iter().map(|segment| segment.size).sum::<u64>();

@@ -8,6 +8,7 @@ mod segment;
 mod supply;
 mod zeroes;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -41,6 +42,8 @@ pub(crate) struct Writer {
     /// Everything below is written.
     written: Sequence,
     segment: Segment,
+    /// The sequence of the segment's first event.
+    segment_first: Sequence,
     /// The offset of the next frame in the segment.
     at: u64,
     index: Index,
@@ -58,6 +61,8 @@ pub(crate) struct WriterStart {
     pub(crate) segment: Segment,
     pub(crate) at: u64,
     pub(crate) index: Index,
+    /// The sequence of the segment's first event.
+    pub(crate) first: Sequence,
     pub(crate) next: Sequence,
 }
 
@@ -96,6 +101,7 @@ impl Writer {
             next: start.next,
             written: start.next,
             segment: start.segment,
+            segment_first: start.first,
             at: start.at,
             index: start.index,
             helper,
@@ -285,17 +291,39 @@ impl Writer {
             self.sync()?;
         }
         let next = self.helper.take((HEAD + room).next_multiple_of(BLOCK as u64))?;
+        self.enter(next, SystemTime::now(), self.segment.size)
+    }
+
+    /// Seals the segment, of which `used` bytes count for the size of later ones, and continues in `next`.
+    fn enter(&mut self, next: Segment, ended: SystemTime, used: u64) -> Result<(), Error> {
         storage::changed(&next.path)?;
-        let full = SealedSegment {
-            id: self.segment.id,
-            size: self.segment.size,
-            end: self.written,
-            ended: SystemTime::now(),
-        };
-        self.helper.full(full, std::mem::take(&mut self.index), &next)?;
-        self.segment = next;
-        self.at = HEAD;
+        let full = SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended };
+        self.helper.full(full, used, std::mem::take(&mut self.index), &next)?;
+        (self.segment, self.segment_first, self.at) = (next, self.written, HEAD);
         self.batch.go_to(&[]);
+        Ok(())
+    }
+
+    /// The events that are written to the current segment.
+    pub(crate) fn segment_events(&self) -> Range<Sequence> {
+        self.segment_first..self.written
+    }
+
+    /// Applies retention between two batches. With the time of its last event, the current segment is sealed
+    /// first.
+    pub(crate) fn expire(&mut self, last_written: Option<SystemTime>) -> Result<(), Error> {
+        self.take_back()?;
+        // On a full disk there may be no next segment. The current one still works, so this is tried again.
+        if let Some(ended) = last_written
+            && let Ok(next) = self.helper.take(2 * BLOCK as u64)
+        {
+            self.enter(next, ended, self.at)?;
+            self.helper.handle()?.sync()?;
+            // The mark keeps the next sequence when all earlier segments are gone.
+            self.mark(Kind::Opened)?;
+        }
+        let is_marked = self.at > HEAD && self.shared.durable() == self.written;
+        self.helper.handle()?.retain(is_marked.then_some(self.segment.id));
         Ok(())
     }
 

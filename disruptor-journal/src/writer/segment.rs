@@ -88,7 +88,7 @@ impl Segment {
 }
 
 /// The first segment of a journal, unless `segment_size` is smaller.
-const FIRST: u64 = 256 << 10;
+pub(super) const FIRST: u64 = 256 << 10;
 
 /// Makes the segments of a journal: each is twice as large as the one before, up to the largest.
 #[derive(Clone, Debug)]
@@ -139,7 +139,7 @@ impl SegmentFactory {
                 let segment = Segment::of(id, file, &path, length, self.direct);
                 return Ok(Draft { segment: Segment { filled: length, ..segment }, recycled: true });
             }
-            // Later segments are never smaller, so this file will not be used again.
+            // Segments grow while they fill up, so this file is of no use.
             let _ = storage::remove(&path, "surplus");
         }
         self.create(id, size)

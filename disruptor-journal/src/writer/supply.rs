@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::segment::{Draft, Segment, SegmentFactory};
+use super::segment::{Draft, FIRST, Segment, SegmentFactory};
 use crate::error::Error;
 
 /// Holds the next segment from when it is made until the writer takes it.
@@ -62,10 +62,12 @@ impl Supply {
         Ok(supply)
     }
 
-    /// Called when the writer has changed to another segment.
-    pub(super) fn advance(&mut self, current: &Segment) {
+    /// Called when the writer has changed to another segment. If it left the last one early, after `used`
+    /// bytes, later ones needn't be much larger than that.
+    pub(super) fn advance(&mut self, current: &Segment, used: Option<u64>) {
         self.filling = self.filling.take().filter(|filling| filling.id == current.id);
-        (self.id, self.size) = (current.id + 1, self.factory.size_after(current.size));
+        let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST));
+        (self.id, self.size) = (current.id + 1, self.factory.size_after(current.size).min(enough));
         self.next = Next::Due;
     }
 

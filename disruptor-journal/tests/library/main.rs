@@ -4,6 +4,8 @@
 mod common;
 
 mod crash;
+mod evolution;
+mod expiry;
 mod journal;
 mod property;
 mod stage;

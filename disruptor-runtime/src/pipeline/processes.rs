@@ -221,6 +221,7 @@ fn start<M: Memory + 'static, H>(
     memory.signals(&mut |signal| signal.wake_anyway());
     // A join also waits for the stages of other processes.
     elsewhere.iter().for_each(|word| memory.control().started(*word));
+    let tasks = tasks.into_iter().map(Task::with_checkpoint).collect();
     let (threads, started) = spawn(&*memory, tasks, plan);
     let running = Running::new(Arc::clone(&memory) as _, threads, collect);
     if let Err(error) = started {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
 use crate::error::{BatchError, Closed};
+use crate::memory::Memory;
 
 /// A producer of any pipeline: declared or built, with one producer or several.
 ///
@@ -75,6 +76,17 @@ pub trait Publisher: sealed::Sealed {
 
     /// The same as [`Producer::ring_size`].
     fn ring_size(&self) -> usize;
+
+    /// Like [`publish_if`](Self::publish_if), but `write` also learns the event's sequence.
+    #[doc(hidden)]
+    fn publish_numbered<X>(
+        &mut self,
+        write: impl FnOnce(&mut Self::Event, Sequence) -> Result<(), X>,
+    ) -> Result<Result<Sequence, X>, Closed>;
+
+    /// Whether other processes can have the ring, too.
+    #[doc(hidden)]
+    fn is_shared(&self) -> bool;
 }
 
 mod sealed {
@@ -105,13 +117,25 @@ impl<Types: ProducerTypes> Publisher for Producer<Types> {
         &mut self,
         write: impl FnOnce(&mut Types::Event) -> Result<(), X>,
     ) -> Result<Result<Sequence, X>, Closed> {
+        self.publish_numbered(|event, _| write(event))
+    }
+
+    fn is_shared(&self) -> bool {
+        self.memory().cold().segment.is_some()
+    }
+
+    #[inline]
+    fn publish_numbered<X>(
+        &mut self,
+        write: impl FnOnce(&mut Types::Event, Sequence) -> Result<(), X>,
+    ) -> Result<Result<Sequence, X>, Closed> {
         let mut claim = match self.claim(1) {
             Ok(claim) => claim,
             Err(BatchError::Closed(closed)) => return Err(closed),
             Err(BatchError::TooLarge(_)) => unreachable!("every ring has a slot"),
         };
         let sequence = claim.sequences().start;
-        Ok(match write(&mut claim[0]) {
+        Ok(match write(&mut claim[0], sequence) {
             Ok(()) => {
                 claim.publish();
                 Ok(sequence)

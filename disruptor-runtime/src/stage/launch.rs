@@ -4,6 +4,7 @@
 use std::marker::PhantomData;
 
 use crate::barrier::Barrier;
+use crate::checkpoint::Checkpoint;
 use crate::error::SpawnError;
 use crate::memory::{AnyMemory, Memory};
 use crate::notes::{Notes, Role};
@@ -44,6 +45,18 @@ pub(crate) struct Task<'a> {
     pub(crate) placement: Placement,
     batch: Option<usize>,
     wait: String,
+}
+
+impl Task<'static> {
+    /// Lets the handlers on this thread ask for their [`Checkpoint`].
+    pub(crate) fn with_checkpoint(self) -> Self {
+        let (memory, words, work) = (Arc::downgrade(&self.memory), self.words.clone(), self.work);
+        let work = Box::new(move |runs| {
+            Checkpoint::enter(memory, words);
+            work(runs);
+        });
+        Self { work, ..self }
+    }
 }
 
 /// Boxes the function that collects the handlers once every thread has ended.

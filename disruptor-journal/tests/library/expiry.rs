@@ -1,0 +1,64 @@
+//! Retention by age while no segment fills up.
+
+use std::time::Duration;
+
+use disruptor_journal::{Check, Follow, Options, Retention, SyncPolicy};
+use progress::until;
+
+use crate::common::{append, events, read, segments};
+
+fn expiring() -> Options {
+    Options::new().retention(Retention::Age(Duration::ZERO))
+}
+
+#[test]
+fn the_last_events_expire_and_the_sequences_go_on() {
+    for sync in [SyncPolicy::Batch, SyncPolicy::None] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        for round in 0..12 {
+            let check = if round % 2 == 0 { Check::Tail } else { Check::default() };
+            let mut journal = expiring().sync(sync).check(check).open(scratch.path()).expect("opened");
+            let (first, next) = (3 * round, 3 * round + 3);
+            assert_eq!(journal.next_sequence(), first);
+            append(&mut journal, first..next).expect("written");
+            assert_eq!(read(scratch.path()).expect("whole"), events(first..next));
+            until("the events to expire", || {
+                journal.apply_retention().expect("the disk works");
+                journal.tail().first_sequence().expect("a segment") == next
+            });
+            journal.close().expect("closed");
+            assert_eq!(read(scratch.path()).expect("whole"), events(0..0));
+        }
+        let bytes: u64 = segments(scratch.path()).iter().map(|it| it.metadata().expect("there").len()).sum();
+        assert!(bytes <= 1 << 20, "segments that hardly get events don't grow: {bytes}");
+    }
+}
+
+#[test]
+fn a_follower_that_has_caught_up_continues_after_its_segment_has_expired() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut journal = expiring().open(scratch.path()).expect("opened");
+    let mut follow = Follow::open(scratch.path(), 0).expect("opened");
+    for sequence in 0..3 {
+        append(&mut journal, sequence..sequence + 1).expect("written");
+        assert_eq!(follow.next_event().expect("whole").map(|event| event.sequence), Some(sequence));
+        until("the event to expire", || {
+            journal.apply_retention().expect("the disk works");
+            journal.tail().first_sequence().expect("a segment") > sequence
+        });
+    }
+}
+
+#[test]
+fn young_and_protected_events_stay() {
+    for (age, kept_from) in [(Duration::from_secs(1 << 20), i64::MAX), (Duration::ZERO, 2)] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut journal = Options::new().retention(Retention::Age(age)).open(scratch.path()).expect("opened");
+        journal.tail().keep_from(kept_from);
+        append(&mut journal, 0..3).expect("written");
+        (0..3).for_each(|_| journal.apply_retention().expect("the disk works"));
+        // Waits for the journal's own thread.
+        journal.close().expect("closed");
+        assert_eq!(read(scratch.path()).expect("whole"), events(0..3));
+    }
+}

@@ -1,0 +1,40 @@
+//! Where the stages of this thread would resume if their process died now.
+
+use crate::Sequence;
+use crate::memory::AnyMemory;
+use crate::progress;
+use crate::sync::{Ordering, Weak, of_thread};
+
+// The shared ring that this thread works on, and the progress words of its stages.
+of_thread!(STAGES: Option<(Weak<dyn AnyMemory>, Vec<usize>)> = None);
+
+/// The position from which a stage of a shared ring gets events again after its process has died.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Checkpoint {
+    /// Tells this ring from earlier and later ones with its name.
+    pub ring: u128,
+    /// The sequence at which the stage's present batch began.
+    pub sequence: Sequence,
+}
+
+impl Checkpoint {
+    /// Returns the checkpoint of the stage that is calling, or `None` unless it has a thread in a shared ring.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        let stages = STAGES.take()?;
+        let checkpoint = stages.0.upgrade().and_then(|memory| {
+            // Fused stages take turns, so the one that is running is never ahead of the others. Relaxed: only
+            // this thread writes these words.
+            let position = |word: &usize| progress::count(memory.words(*word).word.load(Ordering::Relaxed));
+            Some(Self { ring: memory.segment()?.id(), sequence: stages.1.iter().map(position).min()? })
+        });
+        STAGES.set(Some(stages));
+        checkpoint
+    }
+
+    /// Records that this thread runs the stages with these words.
+    pub(crate) fn enter(memory: Weak<dyn AnyMemory>, words: Vec<usize>) {
+        STAGES.set(Some((memory, words)));
+    }
+}
