@@ -8,6 +8,10 @@ use std::time::Duration;
 use disruptor_runtime::SpawnError;
 use thiserror::Error;
 
+/// What to do about a ring whose file is gone.
+pub(crate) const REMOVED: &str = "the ring's file was removed, so no process can attach: restart all processes; \
+    systemd removes a user's files in /dev/shm at logout unless logind.conf has `RemoveIPC=no`";
+
 /// Why a process can't use a ring. Nothing in the ring has changed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -21,9 +25,15 @@ pub enum Error {
     /// There is no such ring.
     #[error(
         "there is no ring `{ring}`: start the process that creates it first, or let this one wait with \
-         `Options::wait`"
+         `Options::wait`; if that process is running, the ring's file was removed, so restart it"
     )]
     NoRing {
+        /// The ring's name.
+        ring: String,
+    },
+    /// The ring's file was removed while it was in use.
+    #[error("ring `{ring}`: {REMOVED}")]
+    Removed {
         /// The ring's name.
         ring: String,
     },
@@ -175,6 +185,8 @@ pub struct Owner {
     pub pid: u32,
     /// Whether the process lives.
     pub status: Status,
+    /// Whether no process can take this part, because the ring's file was removed.
+    pub is_cut_off: bool,
 }
 
 /// What is known about a process that has a part of a ring.

@@ -3,11 +3,13 @@
 
 use std::cell::UnsafeCell;
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ptr;
 use std::slice;
 use std::str;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::SystemTime;
 
 use disruptor_runtime::Sequence;
 use disruptor_runtime::processes::{FailureText, Futex, Layout, Notes};
@@ -34,6 +36,8 @@ pub(crate) struct Header {
     kind: u32,
     /// The number of [`Seat`]s: one for the producer, and one for each worker of each stage.
     seats: u32,
+    /// A random number. Older builds leave these bytes zero.
+    pub(crate) nonce: u32,
     text_bytes: usize,
     /// Where the pipeline's memory begins.
     pub(crate) front_bytes: usize,
@@ -172,6 +176,7 @@ impl Front {
         allocate(file, front_bytes + parts.layout.bytes)?;
         let map = MmapOptions::new().len(front_bytes).map_raw(file)?;
         let place = map.as_mut_ptr();
+        let nonce = RandomState::new().hash_one(SystemTime::now()) as u32;
         // SAFETY: the mapping has room for the header, the seats and the text, and nobody else knows the
         // file. The file is zeroed, which is a value of each field that isn't written here.
         unsafe {
@@ -180,6 +185,7 @@ impl Front {
             (&raw mut (*header).version).write(parts.kind.version());
             (&raw mut (*header).kind).write(parts.kind as u32);
             (&raw mut (*header).seats).write(parts.seats as u32);
+            (&raw mut (*header).nonce).write(nonce);
             (&raw mut (*header).text_bytes).write(parts.text.len());
             (&raw mut (*header).front_bytes).write(front_bytes);
             (&raw mut (*header).layout).write(parts.layout);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use disruptor_runtime::{JoinError, StateSnapshot, TimedBatchError, TimedPublishError};
 
 use crate::declaration::{stages, upstreams};
-use crate::error::{Owner, Status};
+use crate::error::{Owner, REMOVED, Status};
 use crate::ring::Ring;
 use crate::segment::PRODUCER;
 
@@ -121,6 +121,7 @@ impl<E: Timed> fmt::Display for Late<E> {
         write!(f, "waited {waited:?} for ring `{}`: ", self.ring)?;
         for (index, owner) in self.waits_for.iter().enumerate() {
             let remedy = match (owner.status, &owner.stage) {
+                _ if owner.is_cut_off => REMOVED,
                 (Status::Absent, _) => "start it",
                 (Status::Left | Status::Dead, _) => "start it again",
                 (Status::Stopped, _) => "let it go on (`kill -CONT`)",

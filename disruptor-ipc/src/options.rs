@@ -32,6 +32,8 @@ pub struct Options {
     pub(crate) on_producer_death: OnDeath,
     pub(crate) discard: bool,
     pub(crate) users: Vec<u32>,
+    pub(crate) mode: u32,
+    pub(crate) group: Option<u32>,
 }
 
 /// Where rings lie unless a program says otherwise: a file system in memory.
@@ -49,6 +51,8 @@ impl Options {
             on_producer_death: OnDeath::Hold,
             discard: false,
             users: Vec::new(),
+            mode: 0o600,
+            group: None,
         }
     }
 
@@ -102,6 +106,20 @@ impl Options {
     /// process's user or of root. That user can then make this process do anything.
     pub fn trust_user(mut self, id: u32) -> Self {
         self.users.push(id);
+        self
+    }
+
+    /// Sets the permissions of a new ring's or tap's file, whatever the umask is. The default is `0o600`;
+    /// `0o660` lets the [group](Self::group) use it. Every process needs to read and write it, and can then
+    /// make the others do anything.
+    pub fn mode(mut self, mode: u32) -> Self {
+        self.mode = mode;
+        self
+    }
+
+    /// Gives a new ring's or tap's file to the group with this id, of which this process must be a member.
+    pub fn group(mut self, id: u32) -> Self {
+        self.group = Some(id);
         self
     }
 }

@@ -1,7 +1,5 @@
 //! Starts a pipeline in one of its processes.
 
-use std::fmt;
-
 use disruptor_runtime::__private::{Producer, RingMemory, StageSet, Wait};
 use disruptor_runtime::processes::Publication;
 use disruptor_runtime::{Pipeline, Running};
@@ -129,18 +127,6 @@ where
         start::attach(self, &ring.into(), true)
     }
 }
-
-/// The message of a failure in another process.
-#[derive(Debug)]
-pub(crate) struct Reason(pub(crate) String);
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Reason {}
 
 #[cfg(target_os = "linux")]
 mod start;

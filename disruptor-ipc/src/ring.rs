@@ -110,6 +110,14 @@ impl Ring {
         unsafe { processes::stage(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, word) }
     }
 
+    /// Whether the ring's file was removed before its stream ended. The processes that have the ring go on,
+    /// but no other one can attach, and none can be restarted.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        // In this order, since the last stage removes the file after it has ended.
+        !self.segment.has_name() && !self.has_ended()
+    }
+
     /// Returns the process of the producer, and then that of each stage.
     #[must_use]
     pub fn owners(&self) -> Vec<Owner> {
@@ -120,7 +128,7 @@ impl Ring {
     /// ended. Call it before the first event, if no event may wait for a stage that isn't there.
     ///
     /// # Errors
-    /// [`Error::NotReady`] with the missing stages, if the limit has passed first.
+    /// [`Error::NotReady`] with the missing stages, if the limit has passed first; [`Error::Removed`].
     pub fn wait_ready(&self, limit: Duration) -> Result<(), Error> {
         self.wait_for_owners(limit, |word, owner| owner.status != Status::Skipped && !self.position(word).1)
     }
@@ -156,6 +164,9 @@ impl Ring {
                 .collect();
             if missing.is_empty() {
                 return Ok(());
+            }
+            if self.is_removed() {
+                return Err(Error::Removed { ring: self.segment.name.clone() });
             }
             let left = limit.saturating_sub(begun.elapsed());
             if left.is_zero() {

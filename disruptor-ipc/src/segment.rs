@@ -5,14 +5,14 @@ mod seats;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
 
 use disruptor_runtime::BoxError;
@@ -27,7 +27,6 @@ use crate::front::{CLOSING, Front, HALTED, Kind, PAGE, Parts, SeatState};
 use crate::locks::{self, FAILURE, MEMBERS, NAME};
 use crate::options::Options;
 use crate::point;
-use crate::processes::Reason;
 
 /// Files of rings are called this, followed by the ring's name.
 pub(crate) const PREFIX: &str = "disruptor.";
@@ -55,6 +54,8 @@ pub(crate) struct Segment {
     memory: AtomicPtr<u8>,
     /// Held by the thread that changes the name or writes down a failure.
     turn: Mutex<()>,
+    removal: Once,
+    id: u128,
 }
 
 /// Returns the file of the ring or tap with this name.
@@ -87,6 +88,14 @@ impl Segment {
             .custom_flags(libc::O_TMPFILE)
             .open(&options.folder)
             .map_err(|source| system(&options.name, "create its file", source))?;
+        let permit = |source| system(&options.name, "set the group and mode of its file", source);
+        if options.mode & !0o777 != 0 || options.mode & 0o600 != 0o600 {
+            let text =
+                format!("{:#o} is no mode that lets the owner read and write: use 0o660", options.mode);
+            return Err(permit(io::Error::new(io::ErrorKind::InvalidInput, text)));
+        }
+        fchown(&file, None, options.group).map_err(permit)?;
+        file.set_permissions(fs::Permissions::from_mode(options.mode)).map_err(permit)?;
         let front = Front::create(&file, parts)
             .map_err(|source| system(&options.name, "get memory for it", source))?;
         let this = Self::new(options.name.clone(), path, file, front, true);
@@ -105,6 +114,12 @@ impl Segment {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
                 Err(_) if path.is_symlink() => {
                     return Err(Error::NotARing { file: path, reason: "it is a link" });
+                }
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    let hint =
+                        "run as its user, or create it with `Options::group` and `Options::mode(0o660)`";
+                    let source = io::Error::new(error.kind(), format!("{error}; {hint}"));
+                    return Err(system(name, "open its file", source));
                 }
                 Err(source) => return Err(system(name, "open its file", source)),
             };
@@ -131,7 +146,11 @@ impl Segment {
 
     fn new(name: String, path: PathBuf, file: File, front: Front, is_new: bool) -> Self {
         let (mine, memory) = (Mutex::default(), AtomicPtr::default());
-        Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn: Mutex::default() }
+        // Inode numbers repeat after a reboot, and rings of older builds have no nonce.
+        let id =
+            u128::from(file.metadata().map_or(0, |file| file.ino())) << 32 | u128::from(front.header().nonce);
+        let (turn, removal) = (Mutex::default(), Once::new());
+        Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn, removal, id }
     }
 
     /// Counts this process among those that have the ring. After [`is_alone`](Self::is_alone), it lets others
@@ -151,6 +170,16 @@ impl Segment {
         let same =
             |one: fs::Metadata, other: fs::Metadata| (one.dev(), one.ino()) == (other.dev(), other.ino());
         self.file.metadata().is_ok_and(|file| fs::metadata(&self.path).is_ok_and(|named| same(file, named)))
+    }
+
+    /// Says so once if a part waits for a process that can't come, because the file was removed.
+    pub(crate) fn report_removal(&self) {
+        if !self.has_name() {
+            // No call of this process may ever return an error, so there is no other way to tell anybody.
+            self.removal.call_once(|| {
+                let _ = writeln!(io::stderr(), "{}", Error::Removed { ring: self.name.clone() });
+            });
+        }
     }
 
     /// Gives the new ring its name. It replaces `old`, which must still have the name.
@@ -296,6 +325,11 @@ impl Segment {
     }
 }
 
+/// The message of a failure in another process.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Reason(String);
+
 fn system(ring: &str, action: &'static str, source: io::Error) -> Error {
     Error::System { ring: ring.to_owned(), action, source }
 }
@@ -304,6 +338,10 @@ fn system(ring: &str, action: &'static str, source: io::Error) -> Error {
 unsafe impl processes::Segment for Segment {
     fn is_new(&self) -> bool {
         self.is_new
+    }
+
+    fn id(&self) -> u128 {
+        self.id
     }
 
     fn take_poller(&self, word: usize) -> bool {

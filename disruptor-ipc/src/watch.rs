@@ -65,6 +65,9 @@ impl Watch {
             self.hear(&present);
             self.look_for_deaths(&present, &segment);
             self.end_claims(&present, &segment);
+            if self.needs_a_process(&present, &segment) {
+                segment.report_removal();
+            }
             let words = self.front.seats().len() - 1;
             // A stage may have ended since `hear` looked. Joins in this process must still be told.
             if self.elsewhere.is_empty() && (0..words).all(|word| present.stage(word).1) {
@@ -109,6 +112,16 @@ impl Watch {
                 self.bury(seat, present, segment);
             }
         }
+    }
+
+    /// Whether the pipeline can't finish unless another process attaches.
+    fn needs_a_process(&self, present: &Present, segment: &Segment) -> bool {
+        (0..self.front.seats().len()).any(|seat| {
+            let is_needed = seat.checked_sub(1).map_or(self.state == 0, |word| !present.stage(word).1);
+            is_needed
+                && !self.failed
+                && !matches!(segment.seat(seat).state(), SeatState::Taken | SeatState::Skipped)
+        })
     }
 
     /// Lets the stages get past what dead producers were writing, once the stream has ended.

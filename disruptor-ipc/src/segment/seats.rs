@@ -172,7 +172,7 @@ impl Segment {
             SeatState::Taken => Status::Alive,
         };
         let stage = seat.checked_sub(1).map(|word| self.label(word));
-        Owner { stage, pid, status }
+        Owner { stage, pid, status, is_cut_off: !status.is_alive() && !self.has_name() }
     }
 
     fn mine(&self) -> MutexGuard<'_, BTreeMap<usize, Option<Before>>> {
