@@ -33,6 +33,7 @@ mod options;
 mod reader;
 mod registry;
 pub mod replica;
+mod room;
 mod stream;
 pub mod supervise;
 mod wait;

@@ -49,6 +49,26 @@ impl Replicate {
         Self { limit, ..self }
     }
 
+    /// Returns a stage that replicates only its argument, so that other stages can write other fields
+    /// meanwhile: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
+    pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
+        // Every error is fatal, so no batch of a closure comes again.
+        move |event: &T, end_of_batch| {
+            self.take(event)?;
+            self.commit_if_due(end_of_batch)
+        }
+    }
+
+    fn take(&mut self, event: &(impl Encode + ?Sized)) -> Result<(), Fatal> {
+        self.bytes.extend_from_slice(self.buffer.encode(event).map_err(Fatal::new)?);
+        self.ends.push(self.bytes.len());
+        Ok(())
+    }
+
+    fn commit_if_due(&mut self, end_of_batch: bool) -> Result<(), Fatal> {
+        if end_of_batch || self.ends.len() == self.ring { self.commit().map_err(Fatal::new) } else { Ok(()) }
+    }
+
     /// Publishes the events that were taken, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
         let (start, limit) = (Instant::now(), self.limit);
@@ -87,13 +107,9 @@ impl<E: Encode> Handler<E> for Replicate {
 
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         if sequence >= self.next {
-            self.bytes.extend_from_slice(self.buffer.encode(event).map_err(Fatal::new)?);
-            self.ends.push(self.bytes.len());
+            self.take(event)?;
             self.next = sequence + 1;
         }
-        if end_of_batch || self.ends.len() == self.ring {
-            self.commit().map_err(Fatal::new)?;
-        }
-        Ok(())
+        Ok(self.commit_if_due(end_of_batch)?)
     }
 }

@@ -54,3 +54,33 @@ fn later_stages_see_only_events_that_survive_the_leader() {
         assert_eq!(second.events()[..1_000], texts);
     });
 }
+
+#[derive(Default)]
+struct Request {
+    raw: String,
+    length: usize,
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn one_field_is_replicated_while_another_is_written() {
+    within("one field is replicated while another is written", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let node = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        node.wait_to_lead();
+        let mut total = 0;
+        let pipeline = disruptor! {
+            event: Request;
+            replicate(&raw, end_of_batch) = Replicate::new(&node.stream()).into_stage();
+            unmarshal(&raw, &mut length) = |raw: &String, length: &mut usize| *length = raw.len();
+            business(&length) = |length: &usize| total += *length;
+            < (replicate, unmarshal) -> business >
+        };
+        let texts = ["buy", "sell"];
+        let run =
+            pipeline.run(|producer| producer.publish_each(2, |slot, at| slot.raw = texts[at].to_owned()));
+        run.expect("no failure").0.expect("it is open");
+        assert_eq!((total, node.events()), (7, texts.map(str::to_owned).to_vec()));
+    });
+}

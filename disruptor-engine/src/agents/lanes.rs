@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use crate::room::wait_for_room;
+
 /// The number of urgent messages that may pass a waiting one before it gets its turn.
 const URGENT_IN_A_ROW: u32 = 8;
 
@@ -66,6 +68,20 @@ impl Lanes {
             attempts += 1;
             if attempts < 100 { thread::yield_now() } else { thread::sleep(PAUSE) }
         }
+    }
+
+    /// Does the same in an async task.
+    pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
+        let done = wait_for_room(|| {
+            // A task counts only while it runs. One that is never polled again must not block the other lane.
+            let _waits = self.are_used().then(|| Waits::begin(&self.waiting[lane as usize]));
+            self.is_turn_of(lane).then(&mut attempt).flatten()
+        });
+        let done = done.await;
+        if self.are_used() {
+            self.count(lane);
+        }
+        done
     }
 
     fn is_turn_of(&self, lane: Lane) -> bool {

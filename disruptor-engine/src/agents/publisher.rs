@@ -10,6 +10,7 @@ use super::codec::Codec;
 use super::lanes::{Lane, Lanes};
 use super::memory::MemoryPublisher;
 use super::output::Origin;
+use crate::room::unless_full;
 use crate::{Message, PublishError, Publisher, Receipt};
 
 /// Publishes messages of the type `M` to an engine. Each thread needs its own; clone one to get another.
@@ -89,6 +90,32 @@ impl<M: MessageType> TypedPublisher<M> {
         self.publish_in_lane(message, envelope)
     }
 
+    /// Publishes a message from an async task, on any executor. While the ring is full, the task sleeps, and
+    /// threads that wait go first. Await the receipt, too, to know that the message is committed.
+    ///
+    /// A future that is dropped before it is ready has published nothing.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish).
+    pub async fn publish_async(&mut self, message: M) -> Result<Receipt, PublishError> {
+        self.publish_in_lane_async(message, Message::default()).await
+    }
+
+    /// Does what [`publish_as`](Self::publish_as) does, from an async task.
+    ///
+    /// # Errors
+    /// As [`publish_as`](Self::publish_as).
+    pub async fn publish_as_async(
+        &mut self,
+        message: M,
+        envelope: Message<'_>,
+    ) -> Result<Receipt, PublishError> {
+        if self.is_in_memory() {
+            return Err(PublishError::InMemory);
+        }
+        self.publish_in_lane_async(message, envelope).await
+    }
+
     /// Publishes a message if the ring has a free slot.
     ///
     /// # Errors
@@ -159,19 +186,35 @@ impl<M: MessageType> TypedPublisher<M> {
             return stream.publish(&message, envelope);
         }
         let mut message = Some(message);
-        lanes.publish(*lane, || {
-            if lanes.is_closed() {
-                return Some(Err(PublishError::Closed));
-            }
-            match target.try_publish(&mut message, envelope) {
-                Err(PublishError::Full) => None,
-                result => Some(result),
-            }
-        })
+        lanes.publish(*lane, || target.attempt(lanes, &mut message, envelope))
+    }
+
+    async fn publish_in_lane_async(
+        &mut self,
+        message: M,
+        envelope: Message<'_>,
+    ) -> Result<Receipt, PublishError> {
+        let Self { target, lanes, lane, .. } = self;
+        let mut message = Some(message);
+        lanes.publish_async(*lane, || target.attempt(lanes, &mut message, envelope)).await
     }
 }
 
 impl<M: MessageType> Target<M> {
+    /// Tries to publish a message from outside the engine. Returns `None` if the ring is full.
+    fn attempt(
+        &mut self,
+        lanes: &Lanes,
+        message: &mut Option<M>,
+        envelope: Message<'_>,
+    ) -> Option<Result<Receipt, PublishError>> {
+        unless_full(if lanes.is_closed() {
+            Err(PublishError::Closed)
+        } else {
+            self.try_publish(message, envelope)
+        })
+    }
+
     /// Takes the message only if it is published.
     fn try_publish(
         &mut self,

@@ -13,6 +13,7 @@ use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
 use crate::registry::Outcome;
+use crate::room::{unless_full, wait_for_room};
 use crate::stream::{Slot, State, StreamCore, lock};
 use crate::{CommitError, Message, PublishError};
 
@@ -67,6 +68,19 @@ impl Publisher {
     /// Returns a [`PublishError`] and publishes nothing.
     pub fn try_publish<'a>(&mut self, message: impl Into<Message<'a>>) -> Result<Receipt, PublishError> {
         self.publish_all([message.into()], false)
+    }
+
+    /// Publishes an event from an async task, on any executor. While the ring is full, the task sleeps. A
+    /// future that is dropped before it is ready has published nothing.
+    ///
+    /// # Errors
+    /// As [`publish`](Self::publish).
+    pub async fn publish_async<'a>(
+        &mut self,
+        message: impl Into<Message<'a>>,
+    ) -> Result<Receipt, PublishError> {
+        let message = message.into();
+        wait_for_room(|| unless_full(self.try_publish(message))).await
     }
 
     /// Publishes events with consecutive sequences. Returns the receipt of the last one; when that is

@@ -4,13 +4,13 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use disruptor_journal::Journal;
+use disruptor_journal::{Journal, Retention};
 use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage};
-use disruptor_runtime::{Fatal, Handler, HandlerResult, Monitor, Running, Sequence};
+use disruptor_runtime::{Failure, Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
@@ -36,6 +36,21 @@ pub(crate) struct Ring {
     pub(crate) base: Sequence,
     pub(crate) producer: DynamicProducer<Slot, Many>,
     monitor: Monitor,
+    journal: Weak<Mutex<Parked>>,
+}
+
+/// Holds the journal between two batches, when the stream's own thread may use it.
+struct Parked {
+    journal: Option<Box<Journal>>,
+    /// Retention came due during a batch.
+    is_due: bool,
+}
+
+impl Parked {
+    fn apply_retention(&mut self) {
+        // After a failure the next event ends the ring, and the journal is opened again.
+        self.is_due = self.journal.as_mut().map(|journal| journal.apply_retention()).is_none();
+    }
 }
 
 impl Ring {
@@ -61,6 +76,9 @@ impl fmt::Debug for State {
 
 /// The delays before the journal is opened again.
 const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
+const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
 /// Opens a stream and starts its threads.
 pub(super) fn start(
@@ -146,8 +164,16 @@ impl StreamCore {
     fn run(self: &Arc<Self>, journal: Journal, epoch: usize) -> Result<Running<Handlers>, Error> {
         let base = journal.next_sequence();
         *lock(&self.tail) = journal.tail();
-        let write =
-            Write { journal, core: Arc::clone(self), next: base, batch: Batch::default(), copies: false };
+        let parked = Arc::new(Mutex::new(Parked { journal: Some(Box::new(journal)), is_due: false }));
+        let journal = Arc::downgrade(&parked);
+        let write = Write {
+            journal: None,
+            parked,
+            core: Arc::clone(self),
+            next: base,
+            batch: Batch::default(),
+            copies: false,
+        };
         let mut builder = Builder::multi(self.options.ring, Slot::new);
         builder.name("stream");
         self.options.wait.apply(&mut builder);
@@ -155,20 +181,39 @@ impl StreamCore {
         let failed = |error: &dyn fmt::Display| Error::Thread(std::io::Error::other(error.to_string()));
         let pipeline = builder.build().map_err(|error| failed(&error))?;
         let (producer, running) = pipeline.spawn().map_err(|error| failed(&error))?;
-        *self.state() = State::Open(Ring { epoch, base, producer, monitor: running.monitor() });
+        *self.state() = State::Open(Ring { epoch, base, producer, monitor: running.monitor(), journal });
         Ok(running)
     }
 
     /// Opens the journal again after each failure, until the stream is closed.
     fn supervise(self: &Arc<Self>, mut running: Running<Handlers>) {
         for epoch in 1.. {
-            let Err(failure) = running.may_be_idle().join() else { break };
+            let Err(failure) = self.join(running.may_be_idle()) else { break };
             match self.recover(epoch, failure.to_string()) {
                 Some(again) => running = again,
                 None => break,
             }
         }
         self.end();
+    }
+
+    /// Waits for the end of the ring. Meanwhile it applies retention by age, since the ring's stage only runs
+    /// when events come.
+    fn join(&self, mut running: Running<Handlers>) -> Result<Handlers, Failure> {
+        let Retention::Age(age) = self.options.retention else { return running.join() };
+        let period = (age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD);
+        let parked = if let State::Open(ring) = &*self.state() { ring.journal.clone() } else { Weak::new() };
+        loop {
+            running = match running.join_within(period) {
+                Err(JoinError::Overdue(overdue)) => overdue.running,
+                Err(JoinError::Failed(failure)) => return Err(failure),
+                Ok(handlers) => return Ok(handlers),
+            };
+            self.update_retention();
+            if let Some(parked) = parked.upgrade() {
+                lock(&parked).apply_retention();
+            }
+        }
     }
 
     /// Tries to open the journal until that succeeds. Returns `None` if the stream is closed first.
@@ -222,7 +267,9 @@ impl StreamCore {
 
 /// The ring's only stage, which writes the journal.
 struct Write {
-    journal: Journal,
+    /// The journal, during a batch.
+    journal: Option<Box<Journal>>,
+    parked: Arc<Mutex<Parked>>,
     core: Arc<StreamCore>,
     /// The sequence in the stream of the next event.
     next: Sequence,
@@ -239,7 +286,9 @@ impl Handler<Slot> for Write {
 
     fn on_event(&mut self, slot: &Slot, _: Sequence, end_of_batch: bool) -> HandlerResult {
         let event = slot.get();
-        let written = self.journal.append_with(end_of_batch, |into| {
+        let journal =
+            self.journal.get_or_insert_with(|| lock(&self.parked).journal.take().expect("it was parked"));
+        let written = journal.append_with(end_of_batch, |into| {
             into.put(event);
             Ok(())
         });
@@ -267,6 +316,12 @@ impl Write {
             self.core.window.push(std::mem::take(&mut self.batch));
         }
         self.core.sync_to(self.next);
+        let mut parked = lock(&self.parked);
+        parked.journal = self.journal.take();
+        if parked.is_due {
+            parked.apply_retention();
+        }
+        drop(parked);
         self.core.wait_for_consumers(self.next);
     }
 }

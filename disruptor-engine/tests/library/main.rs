@@ -2,5 +2,6 @@
 
 mod agents;
 mod agents_random;
+mod expiry;
 mod replica;
 mod tasks;

@@ -1,0 +1,31 @@
+//! Waits in an async task for room in a full ring.
+//!
+//! Most wait strategies wake no producer, and lanes wake nobody, so the task tries again on a timer. That needs
+//! nothing from the executor, and costs nothing while there is room.
+
+use std::time::Duration;
+
+use futures_timer::Delay;
+
+use crate::PublishError;
+
+const MIN_PAUSE: Duration = Duration::from_micros(50);
+const MAX_PAUSE: Duration = Duration::from_millis(1);
+
+/// Repeats `attempt` until it returns a value.
+pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+    let mut waited = Duration::ZERO;
+    loop {
+        if let Some(done) = attempt() {
+            return done;
+        }
+        let pause = (waited / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        Delay::new(pause).await;
+        waited += pause;
+    }
+}
+
+/// Returns the result of an attempt, unless the ring had no room.
+pub(crate) fn unless_full<T>(result: Result<T, PublishError>) -> Option<Result<T, PublishError>> {
+    (!matches!(result, Err(PublishError::Full))).then_some(result)
+}
