@@ -5,11 +5,9 @@
 # everything with all features, which is only checked; the default members; and the packages with features.
 
 step_format() {
-  local manifest
   cargo fmt --all --check
-  for manifest in benches/*/Cargo.toml fuzz/Cargo.toml; do
-    cargo fmt --manifest-path "$manifest" --check
-  done
+  cargo fmt --manifest-path benches/Cargo.toml --all --check
+  cargo fmt --manifest-path fuzz/Cargo.toml --check
 }
 
 step_lint() {

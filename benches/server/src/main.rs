@@ -1,7 +1,8 @@
 //! Compares the server with a hand-written reference and with Redis Streams, in interleaved rounds.
 //!
 //! ```text
-//! cd benches/server && cargo run --release -- [DIRECTORY [ROUNDS [ONLY]]]
+//! cd benches/server && cargo build --profile installed
+//! cargo run --profile installed -- [DIRECTORY [ROUNDS [ONLY]]]
 //! ```
 //!
 //! `ONLY` selects the measures whose names contain it. Everything runs on the same processors: servers,
