@@ -32,7 +32,7 @@ def surface_of(program: Path) -> surface.Surface:
         schemas.of_api(api)
         | {("metrics", "has"): metrics}
         | schemas.of_config("server", config)
-        | schemas.of_config("engine", json.loads((ROOT / "engine.schema.json").read_text()))
+        | schemas.of_config("engine", json.loads((ROOT / "schemas/engine.schema.json").read_text()))
         | flags.of_program(program)
     )
 

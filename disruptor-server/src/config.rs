@@ -38,7 +38,7 @@ pub(crate) struct Config {
     pub(crate) pipelines: Vec<Definition>,
 }
 
-/// Returns the JSON Schema of a server's configuration. `server.schema.json` has it, too.
+/// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` has it, too.
 #[must_use]
 pub fn config_schema() -> String {
     let schema = schemars::schema_for!(ConfigFile);
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn config_schema_in_the_repository_is_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../server.schema.json");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../schemas/server.schema.json");
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, config_schema()).expect("written");
         }

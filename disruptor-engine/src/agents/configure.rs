@@ -143,7 +143,7 @@ mod tests {
                 line.starts_with('[') || line.contains(" = ") && !line.starts_with("Each")
             })
         };
-        let text = read("engine.example.toml");
+        let text = read("schemas/engine.example.toml");
         let lines = text.lines().map(|line| if is_key(line) { &line[2..] } else { line });
         EngineConfig::parse("engine.toml", lines.collect::<Vec<_>>().join("\n").as_bytes()).expect("valid")
     }
@@ -154,8 +154,8 @@ mod tests {
 
     #[test]
     fn example_changes_nothing_until_its_keys_are_switched_on() {
-        let config =
-            EngineConfig::parse("engine.toml", read("engine.example.toml").as_bytes()).expect("valid");
+        let config = EngineConfig::parse("engine.toml", read("schemas/engine.example.toml").as_bytes())
+            .expect("valid");
         assert_eq!(config, EngineConfig::default());
     }
 
@@ -198,7 +198,7 @@ mod tests {
         let mut known = BTreeSet::new();
         keys(&serde_json::from_str(&EngineConfig::schema()).expect("JSON"), &mut known);
         assert!(known.len() > 20, "{known:?}");
-        let example = read("engine.example.toml");
+        let example = read("schemas/engine.example.toml");
         let is_shown =
             |key: &&String| example.contains(&format!("# {key} = ")) || example.contains(&format!("[{key}"));
         let missing: Vec<_> = known.iter().filter(|key| !is_shown(key)).collect();
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn schema_in_the_repository_is_current() {
-        let path = format!("{}/../engine.schema.json", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/../schemas/engine.schema.json", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&path, EngineConfig::schema()).expect("written");
         }

@@ -28,7 +28,7 @@ const ABSENT: &[(&str, &str)] = &[
 /// [`EngineBuilder::config`](crate::EngineBuilder::config). What it says wins over what the program says;
 /// what it leaves out stays as the program has it.
 ///
-/// `engine.example.toml` shows every key with its default.
+/// `schemas/engine.example.toml` shows every key with its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EngineConfig {
@@ -159,7 +159,7 @@ impl EngineConfig {
         Ok(config)
     }
 
-    /// Returns the JSON Schema of configurations. `engine.schema.json` has it, too.
+    /// Returns the JSON Schema of configurations. `schemas/engine.schema.json` has it, too.
     #[must_use]
     pub fn schema() -> String {
         let schema = schemars::schema_for!(Self);
