@@ -1,0 +1,92 @@
+//! Converts a text that arrives in chunks to UTF-8.
+
+use std::fmt;
+
+use bytes::Bytes;
+use encoding_rs::{DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
+use crate::compression::container;
+use crate::error::{Error, ErrorKind};
+
+pub(crate) enum Charset {
+    /// The first bytes, until they reveal the encoding.
+    Unknown(Vec<u8>),
+    /// Passes through without a copy. Each format validates what it needs to.
+    Utf8,
+    Utf16(encoding_rs::Decoder),
+}
+
+impl Default for Charset {
+    fn default() -> Self {
+        Self::Unknown(Vec::new())
+    }
+}
+
+impl fmt::Debug for Charset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Charset").finish_non_exhaustive()
+    }
+}
+
+impl Charset {
+    /// Returns a chunk in UTF-8 without a byte order mark, up to an error if it has one.
+    #[inline]
+    pub(crate) fn convert(&mut self, chunk: Bytes, is_last: bool) -> (Bytes, Option<Error>) {
+        match self {
+            Self::Utf8 => (chunk, None),
+            Self::Utf16(decoder) => from_utf16(decoder, &chunk, is_last),
+            Self::Unknown(head) => {
+                let head = if head.is_empty() { chunk } else { [head, &chunk[..]].concat().into() };
+                // Two ASCII characters are enough: a client may send a short line and wait for the response.
+                let is_ascii = |byte: &u8| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..=b'~');
+                if !is_last && head.len() < 4 && !head.get(..2).is_some_and(|it| it.iter().all(is_ascii)) {
+                    *self = Self::Unknown(head.to_vec());
+                    return (Bytes::new(), None);
+                }
+                match sniff(&head) {
+                    Ok((encoding, bom)) if encoding == UTF_8 => {
+                        *self = Self::Utf8;
+                        (if bom == 0 { head } else { head.slice(bom..) }, None)
+                    }
+                    Ok((encoding, bom)) => {
+                        let mut decoder = encoding.new_decoder_without_bom_handling();
+                        let converted = from_utf16(&mut decoder, &head[bom..], is_last);
+                        *self = Self::Utf16(decoder);
+                        converted
+                    }
+                    Err(error) => (Bytes::new(), Some(error.fatal())),
+                }
+            }
+        }
+    }
+}
+
+/// Returns the encoding of a text, and the length of its byte order mark.
+#[inline]
+fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
+    if let Some(name) = container(head) {
+        let error = Error::new(ErrorKind::Encoding, format!("this is {name} data"));
+        return Err(error.help("decompress it, or export it as JSON or CSV"));
+    }
+    match head {
+        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
+            Err(Error::new(ErrorKind::Encoding, "the text is in UTF-32").help("save it as UTF-8"))
+        }
+        // JSON begins with an ASCII character, which has a zero byte in UTF-16.
+        [0xFF, 0xFE, b'{' | b'[', 1..=255, ..] | [0xFE, 0xFF, b'{' | b'[', 1..=255, ..] => {
+            let error = Error::invalid("the text begins as UTF-16, but its zero bytes are missing");
+            Err(error.help("`curl --data` removes them: use `curl --data-binary @FILE`"))
+        }
+        [1..=255, 0, ..] => Ok((UTF_16LE, 0)),
+        [0, 1..=255, ..] => Ok((UTF_16BE, 0)),
+        _ => Ok(Encoding::for_bom(head).unwrap_or((UTF_8, 0))),
+    }
+}
+
+fn from_utf16(decoder: &mut encoding_rs::Decoder, chunk: &[u8], is_last: bool) -> (Bytes, Option<Error>) {
+    let capacity = decoder.max_utf8_buffer_length_without_replacement(chunk.len());
+    let mut text = String::with_capacity(capacity.expect("a chunk fits into memory"));
+    let (result, _) = decoder.decode_to_string_without_replacement(chunk, &mut text, is_last);
+    let error = || Error::invalid("the text begins as UTF-16, but isn't").help("save it as UTF-8").fatal();
+    (text.into(), (result != DecoderResult::InputEmpty).then(error))
+}

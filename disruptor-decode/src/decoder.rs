@@ -1,0 +1,228 @@
+//! Decodes a text that arrives in chunks.
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use crate::charset::Charset;
+use crate::check::{is_value, skip_space};
+use crate::error::{Error, Location};
+use crate::events::Events;
+use crate::lines::{End, Lines, is_closed};
+use crate::options::{Format, Options};
+use crate::table::{Table, looks_like_header};
+use crate::values::{Values, is_unfinished};
+
+/// How much of a first line decides the layout. An array may have all its events on that line.
+const MAX_FIRST_LINE_BYTES: usize = 64 << 10;
+
+/// Decodes a text that arrives in chunks. [`push`](Self::push) each, and iterate to get the events that are
+/// complete. After an error, iteration continues with the next line, row or value, unless the error
+/// [is fatal](Error::is_fatal).
+///
+/// The events and errors don't depend on where the chunks end.
+#[derive(Debug)]
+pub struct Decoder {
+    options: Options,
+    charset: Charset,
+    layout: Layout,
+    /// UTF-8 that isn't split yet.
+    text: Bytes,
+    end: End,
+    /// Whether the last attempt has found that `text` holds nothing complete.
+    is_starved: bool,
+    /// Follows the events that were returned last.
+    error: Option<Error>,
+    /// Follows the end of `text`.
+    charset_error: Option<Error>,
+}
+
+#[derive(Debug)]
+enum Layout {
+    /// The first line decides. So many blank lines came before it.
+    Unknown(u64),
+    Lines(Lines),
+    Values(Values),
+    Table(Box<Table>),
+    Failed,
+}
+
+impl Decoder {
+    /// Starts at the beginning of a text.
+    #[must_use]
+    pub fn new(options: Options) -> Self {
+        let layout = match options.format {
+            Format::Ndjson => Layout::Lines(Lines::new(true, 0)),
+            Format::Text => Layout::Lines(Lines::new(false, 0)),
+            Format::Csv => Layout::Table(Box::new(Table::new(options.csv.clone(), 0))),
+            Format::Json | Format::JsonOrNdjson | Format::Detect => Layout::Unknown(0),
+        };
+        Self {
+            options,
+            charset: Charset::default(),
+            layout,
+            text: Bytes::new(),
+            end: End::Open,
+            is_starved: true,
+            error: None,
+            charset_error: None,
+        }
+    }
+
+    /// Starts at a [`checkpoint`](Self::checkpoint), after so many lines.
+    #[must_use]
+    pub fn resume(options: Options, lines: u64) -> Self {
+        let layout = Layout::Lines(Lines::new(options.format != Format::Text, lines));
+        Self { charset: Charset::Utf8, layout, ..Self::new(options) }
+    }
+
+    /// Returns how many of the last bytes aren't decoded yet, and how many lines precede them, if another
+    /// decoder can [`resume`](Self::resume) there. That holds for UTF-8 with an event on each line.
+    #[must_use]
+    pub fn checkpoint(&self) -> Option<(usize, u64)> {
+        match (&self.charset, &self.layout) {
+            (Charset::Utf8, Layout::Lines(lines)) => Some((self.text.len(), lines.checkpoint()?)),
+            _ => None,
+        }
+    }
+
+    /// Whether no part of an event is waiting for its rest.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.text.trim_ascii().is_empty()
+    }
+
+    /// Whether the text has turned out to have an event on each line.
+    #[must_use]
+    pub fn has_lines(&self) -> bool {
+        matches!(self.layout, Layout::Lines(_))
+    }
+
+    /// Adds a chunk.
+    pub fn push(&mut self, chunk: Bytes) {
+        self.add(chunk, End::Open);
+    }
+
+    /// Says that nothing more is there for now. A last line with a whole object or array then counts.
+    pub fn idle(&mut self) {
+        self.add(Bytes::new(), End::Idle);
+    }
+
+    /// Takes the last line as complete. More lines may follow.
+    pub fn flush(&mut self) {
+        self.add(Bytes::new(), End::Flushed);
+    }
+
+    /// Ends the text.
+    pub fn finish(&mut self) {
+        self.add(Bytes::new(), End::Finished);
+    }
+
+    fn add(&mut self, chunk: Bytes, end: End) {
+        if self.end == End::Finished || self.charset_error.is_some() || matches!(self.layout, Layout::Failed)
+        {
+            return;
+        }
+        let (chunk, error) = self.charset.convert(chunk, end == End::Finished);
+        // A long line may arrive in many small chunks, and isn't searched again for each.
+        let may_complete = end != End::Open
+            || !matches!(self.layout, Layout::Lines(_) | Layout::Table(_))
+            || self.text.len() + chunk.len() > self.options.max_event_bytes
+            || self.text.ends_with(b"\r")
+            || memchr::memchr2(b'\n', b'\r', &chunk).is_some();
+        self.is_starved &= !may_complete;
+        self.end = if error.is_some() { End::Open } else { end };
+        self.charset_error = error;
+        if self.text.is_empty() {
+            // Most chunks begin with a line, and aren't copied.
+            self.text = chunk;
+        } else if !chunk.is_empty() {
+            let mut text = BytesMut::from(std::mem::take(&mut self.text));
+            text.extend_from_slice(&chunk);
+            self.text = text.freeze();
+        }
+    }
+
+    /// Decides the layout by the first line that isn't blank, once that is there.
+    fn choose_layout(&mut self, mut lines_before: u64) {
+        let blank = &self.text[..skip_space(&self.text, 0)];
+        let blank =
+            if blank.len() == self.text.len() { blank.strip_suffix(b"\r").unwrap_or(blank) } else { blank };
+        let blank = &blank[..memchr::memrchr2(b'\n', b'\r', blank).map_or(0, |last| last + 1)];
+        let mut at = Location::after_lines(lines_before);
+        at.advance(blank);
+        lines_before = at.lines;
+        self.text.advance(blank.len());
+        self.layout = Layout::Unknown(lines_before);
+
+        let head = &self.text[..self.text.len().min(MAX_FIRST_LINE_BYTES)];
+        let line_break = memchr::memchr2(b'\n', b'\r', head);
+        let line = head[..line_break.unwrap_or(head.len())].trim_ascii();
+        let is_cut = line_break.is_none() && head.len() == MAX_FIRST_LINE_BYTES;
+        let is_whole =
+            line_break.is_some() || self.end >= End::Flushed || self.end == End::Idle && is_closed(line);
+        if !is_cut && (!is_whole || line.is_empty()) {
+            return;
+        }
+        let is_array = line.starts_with(b"[");
+        let holds_events = is_array
+            && (self.options.format == Format::Json
+                || matches!(line.get(skip_space(line, 1)), Some(b'{' | b']')));
+        let is_unfinished = is_unfinished(line);
+        self.layout = if holds_events && (is_unfinished || is_value(line))
+            || is_unfinished && !is_cut && (is_array || line.starts_with(b"{"))
+        {
+            Layout::Values(Values::new(is_array, lines_before))
+        } else if self.options.format == Format::Detect && looks_like_header(line) {
+            Layout::Table(Box::new(Table::new(self.options.csv.clone(), lines_before)))
+        } else {
+            Layout::Lines(Lines::new(true, lines_before))
+        };
+    }
+}
+
+impl Iterator for Decoder {
+    type Item = Result<Events, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let error = self.error.take();
+            if let Some(error) = error.or_else(|| self.charset_error.take_if(|_| self.is_starved)) {
+                if error.is_fatal {
+                    (self.layout, self.text, self.charset_error) = (Layout::Failed, Bytes::new(), None);
+                }
+                return Some(Err(error));
+            }
+            if self.is_starved {
+                return None;
+            }
+            if let Layout::Unknown(lines_before) = self.layout {
+                self.choose_layout(lines_before);
+            }
+            let (text, end, max_bytes) = (&self.text, self.end, self.options.max_event_bytes);
+            let step = match &mut self.layout {
+                Layout::Lines(lines) => lines.split(text, end, max_bytes),
+                Layout::Values(values) => values.split(text, end, max_bytes),
+                Layout::Table(table) => table.split(text, end, max_bytes),
+                Layout::Unknown(_) | Layout::Failed => Default::default(),
+            };
+            self.text.advance(step.consumed);
+            self.is_starved = step.error.is_none();
+            self.error = step.error;
+            if let Some(events) = step.events {
+                return Some(Ok(events));
+            }
+        }
+    }
+}
+
+/// Decodes a whole text.
+///
+/// # Errors
+/// Returns the first [`Error`] in it.
+pub fn decode(text: Bytes, options: Options) -> Result<Events, Error> {
+    let mut decoder = Decoder::new(options);
+    decoder.push(text);
+    decoder.finish();
+    // Only an error ends a batch before the end of the text.
+    let events = decoder.next().unwrap_or_else(|| Ok(Events::new(Bytes::new(), Vec::new(), true)))?;
+    decoder.next().transpose().map(|_| events)
+}

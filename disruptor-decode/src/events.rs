@@ -1,0 +1,180 @@
+//! Decoded events, and the fast path that finds them in a whole JSON request.
+
+use std::iter;
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+
+use crate::charset::Charset;
+use crate::check::{find_elements, is_value};
+use crate::error::{Error, Location, utf8};
+
+/// Events that share one buffer.
+#[derive(Debug)]
+pub struct Events {
+    text: Bytes,
+    ranges: Vec<Range<usize>>,
+    is_json: bool,
+    /// Something that the client may want to improve.
+    pub hint: Option<&'static str>,
+}
+
+impl Events {
+    /// One event with these bytes.
+    #[must_use]
+    pub fn one(text: Bytes) -> Self {
+        let ranges = iter::once(0..text.len()).collect();
+        Self::new(text, ranges, false)
+    }
+
+    /// `is_json` promises that each range is JSON on one line.
+    pub(crate) fn new(text: Bytes, ranges: Vec<Range<usize>>, is_json: bool) -> Self {
+        Self { text, ranges, is_json, hint: None }
+    }
+
+    /// Events that are JSON, and may span lines.
+    pub(crate) fn json(mut text: Bytes, ranges: Vec<Range<usize>>) -> Self {
+        if ranges.iter().any(|range| memchr::memchr2(b'\n', b'\r', &text[range.clone()]).is_some()) {
+            // JSON strings can't contain line breaks, so these are only white space.
+            text = text.iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte }).collect();
+        }
+        Self::new(text, ranges, true)
+    }
+
+    /// Finds the events in a whole request: a JSON value, an array of events, or several values. If
+    /// `takes_text`, what doesn't look like JSON is one event.
+    ///
+    /// # Errors
+    /// Returns the first [`Error`] in the request.
+    pub fn find(body: Bytes, takes_text: bool) -> Result<Self, Error> {
+        let (text, error) = Charset::default().convert(body, true);
+        error.map_or(Ok(()), Err)?;
+        let start = Location::default();
+        let json = utf8(&text, start)
+            .map_err(|error| error.help("save it as UTF-8, or send it as application/octet-stream"))?;
+        let range_of = |part: &str| {
+            let begin = part.as_ptr().addr() - json.as_ptr().addr();
+            begin..begin + part.len()
+        };
+        // Most requests have one event on one line.
+        let event = json.trim_ascii();
+        if event.starts_with('{')
+            && memchr::memchr2(b'\n', b'\r', event.as_bytes()).is_none()
+            && is_value(event.as_bytes())
+        {
+            let ranges = iter::once(range_of(event)).collect();
+            return Ok(Self::new(text, ranges, true));
+        }
+        // Larger ones usually have an array.
+        if let Some(ranges) = find_elements(json.as_bytes()) {
+            return Ok(Self::json(text, ranges));
+        }
+        let mut ranges = match find_values(json) {
+            Ok(ranges) => ranges,
+            Err(_) if takes_text && !event.starts_with(['{', '[', '"']) => {
+                let hint = "this isn't JSON, so the event is a text";
+                return Ok(Self { hint: Some(hint), ..Self::one(text) });
+            }
+            Err(error) => return Err(Error::not_json(&error, start)),
+        };
+        let stripped = "`curl --data` removed the line ends: use `curl --data-binary @FILE` to keep them";
+        let hint = (takes_text && ranges.len() > 1 && !json.contains(['\n', '\r'])).then_some(stripped);
+        if ranges.is_empty() {
+            return Err(Error::no_event());
+        }
+        if ranges.len() == 1 && event.starts_with('[') {
+            let elements: Vec<&RawValue> =
+                serde_json::from_str(json).map_err(|error| Error::not_json(&error, start))?;
+            ranges = elements.iter().map(|element| range_of(element.get())).collect();
+        }
+        if let Some(deep) = ranges.iter().find(|range| !is_value(&text[(*range).clone()])) {
+            let mut at = start;
+            at.advance(&text[..deep.start]);
+            return Err(Error::not_a_value(&text[deep.clone()], at));
+        }
+        Ok(Self { hint, ..Self::json(text, ranges) })
+    }
+
+    /// Drops the first events.
+    pub fn skip(&mut self, count: usize) {
+        self.ranges.drain(..count.min(self.ranges.len()));
+    }
+
+    /// Returns the number of events.
+    #[inline]
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Whether there are no events.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Returns the payload of each event.
+    #[inline]
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
+        Part { events: self, ranges: &self.ranges }.iter()
+    }
+
+    /// Returns parts of at most this many events.
+    #[inline]
+    pub fn parts(&self, max_events: usize) -> impl Iterator<Item = Part<'_>> {
+        self.ranges.chunks(max_events.max(1)).map(|ranges| Part { events: self, ranges })
+    }
+}
+
+/// One or more consecutive [`Events`].
+#[derive(Clone, Copy, Debug)]
+pub struct Part<'a> {
+    events: &'a Events,
+    ranges: &'a [Range<usize>],
+}
+
+impl<'a> Part<'a> {
+    /// Returns the number of events.
+    #[inline]
+    #[must_use]
+    #[expect(clippy::len_without_is_empty, reason = "a part is never empty")]
+    pub fn len(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Whether each event is valid JSON on one line.
+    #[inline]
+    #[must_use]
+    pub fn is_json(&self) -> bool {
+        self.events.is_json
+    }
+
+    /// Returns each event as a part of its own.
+    pub fn singles(self) -> impl Iterator<Item = Self> {
+        self.ranges.chunks(1).map(move |ranges| Part { ranges, ..self })
+    }
+
+    /// Returns the payload of each event.
+    #[inline]
+    pub fn iter(self) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
+        self.ranges.iter().map(move |range| &self.events.text[range.clone()])
+    }
+}
+
+/// Returns the ranges of all JSON values in a text.
+fn find_values(text: &str) -> serde_json::Result<Vec<Range<usize>>> {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    let mut ranges = Vec::new();
+    loop {
+        let after_last = values.byte_offset();
+        match values.next() {
+            None => return Ok(ranges),
+            Some(value) => value?,
+        };
+        let end = values.byte_offset();
+        ranges.push(end - text[after_last..end].trim_ascii_start().len()..end);
+    }
+}

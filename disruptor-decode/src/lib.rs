@@ -1,0 +1,39 @@
+//! Splits JSON, NDJSON, CSV and text into events. The server's HTTP API, its inputs and the CLI all use this
+//! crate, so the same bytes give the same events by every way in.
+//!
+//! ```
+//! use disruptor_decode::{Format, Options};
+//!
+//! let events = disruptor_decode::decode("side;price\r\nsell;1,5\r\n".into(), Options::new(Format::Csv))?;
+//! assert!(events.iter().eq([br#"{"side":"sell","price":1.5}"#]));
+//! # Ok::<(), disruptor_decode::Error>(())
+//! ```
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `compression` | gzip and zstd |
+//! | `charset` | byte order marks and UTF-16 |
+//! | `decoder` | takes bytes in chunks, and picks one of the next three |
+//! | `lines`, `values`, `table` | an event per line, per JSON value, per row |
+//! | `events` | the result, and the fast path for a whole JSON request |
+//! | `check` | validates JSON without parsing it |
+
+#![forbid(unsafe_code)]
+
+mod charset;
+mod check;
+mod compression;
+mod decoder;
+mod error;
+mod events;
+mod lines;
+mod options;
+mod table;
+mod values;
+
+pub use check::is_value;
+pub use compression::{Decompressed, decompress};
+pub use decoder::{Decoder, decode};
+pub use error::{Error, ErrorKind};
+pub use events::{Events, Part};
+pub use options::{ColumnType, CsvOptions, DecimalMark, Format, Options};

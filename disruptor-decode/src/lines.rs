@@ -1,0 +1,124 @@
+//! An event on each line.
+
+use bytes::Bytes;
+
+use crate::check::is_value;
+use crate::error::{Error, Location};
+use crate::events::Events;
+
+pub(crate) const BOM: &[u8] = "\u{FEFF}".as_bytes();
+
+/// What a splitter has found at the start of a text.
+#[derive(Debug, Default)]
+pub(crate) struct Step {
+    /// The number of bytes that are dealt with.
+    pub(crate) consumed: usize,
+    pub(crate) events: Option<Events>,
+    /// What is wrong after the events.
+    pub(crate) error: Option<Error>,
+}
+
+/// How complete a text is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum End {
+    /// More is on its way.
+    Open,
+    /// Nothing more is there now. A last line counts if it can't be continued.
+    Idle,
+    /// A last line counts without a line break, but more lines may follow.
+    Flushed,
+    /// Nothing follows.
+    Finished,
+}
+
+#[derive(Debug)]
+pub(crate) struct Lines {
+    is_json: bool,
+    /// Whether a lone CR ends a line. In plain text it does if it ends the first one: later, it is more
+    /// likely to redraw a progress bar.
+    ends_at_cr: Option<bool>,
+    /// The number of lines that have ended.
+    count: u64,
+    is_after_cr: bool,
+    /// Whether the rest of a line that is too long is still to come.
+    is_discarding: bool,
+}
+
+impl Lines {
+    pub(crate) fn new(is_json: bool, count: u64) -> Self {
+        let ends_at_cr = (is_json || count > 0).then_some(is_json);
+        Self { is_json, ends_at_cr, count, is_after_cr: false, is_discarding: false }
+    }
+
+    /// Returns the number of lines so far, if [`new`](Self::new) can restore the state from that.
+    pub(crate) fn checkpoint(&self) -> Option<u64> {
+        let is_plain = self.count > 0 && self.ends_at_cr == Some(self.is_json);
+        (is_plain && !self.is_after_cr && !self.is_discarding).then_some(self.count)
+    }
+
+    /// Splits a text up to its first error.
+    pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
+        if self.ends_at_cr.is_none() {
+            self.ends_at_cr = match memchr::memchr2(b'\n', b'\r', text).map(|at| &text[at..]) {
+                Some([b'\n', ..] | [b'\r', b'\n' | b'\r', ..]) => Some(false),
+                Some([b'\r', _, ..]) => Some(true),
+                _ => None,
+            };
+        }
+        let other_break = if self.ends_at_cr == Some(true) { b'\r' } else { b'\n' };
+        let mut breaks = memchr::memchr2_iter(b'\n', other_break, text);
+        let mut ranges = Vec::with_capacity(text.len() / 100 + 1);
+        // Validating all lines at once is faster than one by one.
+        let valid = if self.is_json { str::from_utf8(text).err().map(|it| it.valid_up_to()) } else { None };
+        let (mut at, mut error) = (0, None);
+        while at < text.len() && error.is_none() {
+            let line_break = breaks.next();
+            let (begin, line) = (at, &text[at..line_break.unwrap_or(text.len())]);
+            let is_whole =
+                line_break.is_some() || end >= End::Flushed || end == End::Idle && self.is_closed(line);
+            if !is_whole && !self.is_discarding && line.len() <= max_bytes {
+                break;
+            }
+            at += line.len() + usize::from(line_break.is_some());
+            let was_after_cr =
+                std::mem::replace(&mut self.is_after_cr, line_break.is_some() && text[at - 1] == b'\r');
+            if was_after_cr && line.is_empty() && !self.is_after_cr {
+                continue;
+            }
+            let before = self.count;
+            self.count += u64::from(line_break.is_some());
+            if std::mem::replace(&mut self.is_discarding, !is_whole) {
+                continue;
+            }
+            if line.len() > max_bytes {
+                let help = "end each event with a line feed, or put the events into a JSON array";
+                error = Some(Error::too_large("line", before, max_bytes).help(help));
+            } else if !self.is_json {
+                if !line.trim_ascii().is_empty() {
+                    ranges.push(begin..begin + line.strip_suffix(b"\r").unwrap_or(line).len());
+                }
+            } else {
+                // Concatenated files have a byte order mark each.
+                let skipped = if line.starts_with(BOM) { BOM.len() } else { 0 };
+                let value = line[skipped..].trim_ascii_end();
+                let is_utf8 = || valid.is_none_or(|valid| at <= valid) || str::from_utf8(value).is_ok();
+                if is_value(value) && is_utf8() {
+                    ranges.push(begin + skipped..begin + skipped + value.len());
+                } else if !value.is_empty() {
+                    error = Some(Error::not_a_value(value, Location::after_lines(before)));
+                }
+            }
+        }
+        let events = (!ranges.is_empty()).then(|| Events::new(text.clone(), ranges, self.is_json));
+        Step { consumed: at, events, error }
+    }
+
+    fn is_closed(&self, line: &[u8]) -> bool {
+        self.is_json && is_closed(line)
+    }
+}
+
+/// Whether a line is complete without a line break. A number could get more digits.
+pub(crate) fn is_closed(line: &[u8]) -> bool {
+    matches!(line.trim_ascii_end(), [.., b'}' | b']']) && is_value(line)
+}

@@ -1,0 +1,164 @@
+//! What users can say about their data.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+/// How a text is split into events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Format {
+    /// A JSON value on each line.
+    Ndjson,
+    /// An array of events, or JSON values on one or several lines each.
+    Json,
+    /// Like `Json`, except that a first line with a whole array of anything but objects is one event.
+    JsonOrNdjson,
+    /// A table with a header. Each row becomes an object.
+    Csv,
+    /// Each line is an event, whatever it contains.
+    Text,
+    /// `Csv` if the first line looks like a header, otherwise `JsonOrNdjson`.
+    Detect,
+}
+
+impl Format {
+    /// Returns the format that a file's name promises. Suffixes of rotation and compression don't matter.
+    #[must_use]
+    pub fn of_file(name: &str) -> Option<Self> {
+        let name = name.to_ascii_lowercase();
+        let mut suffixes = name.rsplit('.').take(name.matches('.').count());
+        let stamp = |char: char| !char.is_ascii_alphabetic();
+        let extension = suffixes.find_map(|suffix| {
+            suffix.split(stamp).next().filter(|it| !matches!(*it, "" | "gz" | "zst" | "tmp"))
+        });
+        match extension? {
+            "csv" | "tsv" => Some(Self::Csv),
+            "ndjson" | "jsonl" => Some(Self::Ndjson),
+            "json" => Some(Self::Json),
+            _ => None,
+        }
+    }
+}
+
+/// How to decode a text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Options {
+    /// The format.
+    pub format: Format,
+    /// How to read a table.
+    pub csv: CsvOptions,
+    /// The size of the largest line, row or value. The default is 16 MiB.
+    pub max_event_bytes: usize,
+}
+
+impl Options {
+    /// Returns the defaults for a format.
+    #[must_use]
+    pub fn new(format: Format) -> Self {
+        Self { format, csv: CsvOptions::default(), max_event_bytes: 16 << 20 }
+    }
+}
+
+/// What a table doesn't say about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CsvOptions {
+    pub(crate) separator: Option<u8>,
+    pub(crate) decimal: Option<DecimalMark>,
+    pub(crate) types: BTreeMap<String, ColumnType>,
+}
+
+impl CsvOptions {
+    /// Sets the separator: an ASCII punctuation mark, a space, or `tab`.
+    ///
+    /// # Errors
+    /// Returns the cause if this can't be a separator.
+    pub fn set_separator(&mut self, separator: &str) -> Result<(), String> {
+        self.separator = Some(match separator.as_bytes() {
+            b"tab" | b"\\t" | b"\t" => b'\t',
+            [byte] if *byte != b'"' && (byte.is_ascii_punctuation() || *byte == b' ') => *byte,
+            _ => return Err(unknown(separator, "a separator", "a character such as `;`, or `tab`")),
+        });
+        Ok(())
+    }
+
+    /// Sets the decimal mark.
+    pub fn set_decimal(&mut self, mark: DecimalMark) {
+        self.decimal = Some(mark);
+    }
+
+    /// Sets the type of a column. The name `*` stands for all columns without a type of their own.
+    pub fn set_type(&mut self, column: &str, kind: ColumnType) {
+        self.types.insert(column.to_owned(), kind);
+    }
+
+    /// Sets types from a list such as `zip:string,price:number`.
+    ///
+    /// # Errors
+    /// Returns the cause if the list is malformed.
+    pub fn set_types(&mut self, mut list: &str) -> Result<(), String> {
+        // A column's name may have commas and colons, so an entry ends at the first type that fits.
+        while !list.is_empty() {
+            let entry = list.match_indices(':').find_map(|(at, _)| {
+                let (kind, rest) = list[at + 1..].split_once(',').unwrap_or((&list[at + 1..], ""));
+                Some((&list[..at], kind.trim().parse().ok()?, rest))
+            });
+            let hint = "`COLUMN:string`, `COLUMN:number` or `COLUMN:boolean`";
+            let (column, kind, rest) = entry.ok_or_else(|| unknown(list, "a column with a type", hint))?;
+            self.set_type(column.trim(), kind);
+            list = rest;
+        }
+        Ok(())
+    }
+}
+
+/// The JSON type of a column's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ColumnType {
+    /// Strings.
+    String,
+    /// Numbers.
+    Number,
+    /// `true` and `false`.
+    Boolean,
+}
+
+impl FromStr for ColumnType {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        match name {
+            "string" | "text" => Ok(Self::String),
+            "number" => Ok(Self::Number),
+            "boolean" => Ok(Self::Boolean),
+            _ => Err(unknown(name, "a type", "`string`, `number` or `boolean`")),
+        }
+    }
+}
+
+/// The character before the fraction of a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DecimalMark {
+    /// `1,200.75`
+    Point,
+    /// `1.200,75`
+    Comma,
+}
+
+impl FromStr for DecimalMark {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        match name {
+            "point" | "." => Ok(Self::Point),
+            "comma" | "," => Ok(Self::Comma),
+            _ => Err(unknown(name, "a decimal mark", "`point` or `comma`")),
+        }
+    }
+}
+
+fn unknown(given: &str, what: &str, choices: &str) -> String {
+    format!("`{}` isn't {what}: use {choices}", given.escape_debug())
+}

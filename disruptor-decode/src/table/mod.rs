@@ -1,0 +1,185 @@
+//! Makes an object of each row of a table.
+//!
+//! Everything about a row follows from the rows before it and from the row itself. A file that is followed as
+//! it grows therefore gives the same events as one that is read at once.
+
+mod number;
+mod row;
+mod types;
+
+use bytes::Bytes;
+
+use crate::check::is_value;
+use crate::error::{Error, Location};
+use crate::events::Events;
+use crate::lines::{BOM, End, Step};
+use crate::options::{CsvOptions, DecimalMark};
+use number::Number;
+use row::{Cell, RowError, RowReader};
+use types::Columns;
+
+/// The separators that are detected. The first one wins a tie.
+const SEPARATORS: [u8; 4] = *b"\t;,|";
+
+#[derive(Debug)]
+pub(crate) struct Table {
+    options: CsvOptions,
+    reader: Option<RowReader>,
+    columns: Option<Columns>,
+    at: Location,
+    is_after_cr: bool,
+    /// Whether the rest of an invalid row's first line is still to come.
+    is_discarding: bool,
+}
+
+impl Table {
+    pub(crate) fn new(options: CsvOptions, lines_before: u64) -> Self {
+        let at = Location::after_lines(lines_before);
+        Self { options, reader: None, columns: None, at, is_after_cr: false, is_discarding: false }
+    }
+
+    /// Splits a text up to its first error.
+    pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
+        let (mut json, mut ranges, mut consumed, mut error) = (Vec::new(), Vec::new(), 0, None);
+        while consumed < text.len() && error.is_none() {
+            let (rest, begin) = (&text[consumed..], json.len());
+            let length = match self.take(rest, end, max_bytes, &mut json) {
+                Ok(Some(length)) => length,
+                Ok(None) => break,
+                Err((invalid, length)) => {
+                    json.truncate(begin);
+                    // No row can be read without the header.
+                    error = Some(if self.columns.is_none() { invalid.fatal() } else { invalid });
+                    length
+                }
+            };
+            if json.len() > begin {
+                ranges.push(begin..json.len());
+            }
+            let is_second_half = self.is_after_cr && rest.starts_with(b"\n");
+            self.at.advance(&rest[usize::from(is_second_half).min(length)..length]);
+            self.is_after_cr = rest[..length].ends_with(b"\r");
+            consumed += length;
+        }
+        let events = (!ranges.is_empty()).then(|| Events::new(json.into(), ranges, true));
+        Step { consumed, events, error }
+    }
+
+    /// Deals with the row or line break at the start of a text. Returns its length, also with an error.
+    fn take(
+        &mut self,
+        text: &[u8],
+        end: End,
+        max_bytes: usize,
+        json: &mut Vec<u8>,
+    ) -> Result<Option<usize>, (Error, usize)> {
+        let line_break = memchr::memchr2(b'\n', b'\r', text);
+        let line = &text[..line_break.unwrap_or(text.len())];
+        if line.is_empty() || self.is_discarding {
+            self.is_discarding = line_break.is_none();
+            return Ok(Some(line.len().max(1)));
+        }
+        if line.starts_with(BOM) {
+            return Ok(Some(BOM.len()));
+        }
+        if line_break.is_none() && end < End::Flushed && line.len() <= max_bytes {
+            return Ok(None);
+        }
+        if self.reader.is_none() {
+            // Excel may name the separator on a line before the header.
+            if let [b's', b'e', b'p', b'=', separator] = line {
+                self.options.separator.get_or_insert(*separator);
+                return Ok(Some(line.len()));
+            }
+            if line.trim_ascii().is_empty() {
+                return Ok(Some(line.len()));
+            }
+        }
+        let separator = || self.options.separator.or_else(|| find_separator(text));
+        let reader = self.reader.get_or_insert_with(|| RowReader::new(separator()));
+        let number = self.at.lines + 1;
+        let locate = |error: Error| Error { text: format!("line {number}: {}", error.text), ..error };
+        let separator = reader.separator;
+        let (cells, length) = match reader.read(text, end, max_bytes) {
+            Ok(Some(row)) => row,
+            Ok(None) => {
+                // The header's separators may follow a line break in quotes.
+                self.reader.take_if(|_| self.columns.is_none());
+                return Ok(None);
+            }
+            Err(RowError::Utf8 { length }) => {
+                let error = Error::invalid("this isn't UTF-8").help("save the table as \"CSV UTF-8\"");
+                return Err((locate(error), length));
+            }
+            Err(cause) => {
+                // The quote is at fault, so the lines after it are rows of their own.
+                self.is_discarding = line_break.is_none();
+                let error = match cause {
+                    RowError::TooLarge => Error::too_large("row", self.at.lines, max_bytes),
+                    _ => locate(Error::invalid("a quote isn't closed at the end of its value")),
+                };
+                return Err((
+                    error.help("close each quote, and double the quotes within a value"),
+                    line.len(),
+                ));
+            }
+        };
+        let result = match &mut self.columns {
+            _ if cells.iter().all(|cell| cell.text.trim().is_empty()) => Ok(()),
+            None => header(&cells).and_then(|names| {
+                self.columns = Some(Columns::new(names, &cells, separator, &self.options)?);
+                Ok(())
+            }),
+            Some(columns) => columns.write(&cells, json),
+        };
+        result.map(|()| Some(length)).map_err(|error| (locate(error), length))
+    }
+}
+
+/// Returns the most frequent separator outside quotes in the first row.
+fn find_separator(text: &[u8]) -> Option<u8> {
+    let (mut counts, mut is_quoted) = ([0_usize; SEPARATORS.len()], false);
+    for byte in text {
+        is_quoted ^= *byte == b'"';
+        match SEPARATORS.iter().position(|separator| separator == byte) {
+            _ if is_quoted => {}
+            Some(index) => counts[index] += 1,
+            None if matches!(byte, b'\n' | b'\r') => break,
+            None => {}
+        }
+    }
+    let (separator, count) = SEPARATORS.into_iter().zip(counts).rev().max_by_key(|(_, count)| *count)?;
+    (count > 0).then_some(separator)
+}
+
+/// Whether a first line is more likely a header than JSON or prose.
+pub(crate) fn looks_like_header(line: &[u8]) -> bool {
+    let is_word = || !line.iter().any(u8::is_ascii_whitespace);
+    !matches!(line, [b'{' | b'[', ..]) && !is_value(line) && (find_separator(line).is_some() || is_word())
+}
+
+/// Returns the names of the columns.
+fn header(cells: &[Cell<'_>]) -> Result<Vec<String>, Error> {
+    let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
+    // Some programs end each row with a separator.
+    while names.pop_if(|name| name.is_empty()).is_some() {}
+    let help = "begin the table with a header that names each column once";
+    let is_number = |name: &&str| Number::parse(name, DecimalMark::Point).is_some();
+    if names.iter().all(is_number) {
+        return Err(Error::invalid("the table has no header").help(help));
+    }
+    // pandas and R export their row labels without a name.
+    if names[0].is_empty() && !names.contains(&"index") {
+        names[0] = "index";
+    }
+    let mut seen = std::collections::HashSet::new();
+    for (index, name) in names.iter().enumerate() {
+        if name.is_empty() {
+            return Err(Error::invalid(format!("column {} has no name", index + 1)).help(help));
+        }
+        if !seen.insert(name) {
+            return Err(Error::invalid(format!("two columns are named `{}`", name.escape_debug())).help(help));
+        }
+    }
+    Ok(names.into_iter().map(str::to_owned).collect())
+}

@@ -1,0 +1,135 @@
+//! JSON values that span lines, and the elements of arrays.
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+
+use crate::check::{find_end, skip_space};
+use crate::error::{Error, ErrorKind, Location, utf8};
+use crate::events::Events;
+use crate::lines::{BOM, End, Step};
+
+#[derive(Debug)]
+pub(crate) struct Values {
+    state: State,
+    /// Whether an outermost array holds events, instead of being one.
+    unrolls_arrays: bool,
+    at: Location,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Outside,
+    AfterBracket,
+    AfterComma,
+    AfterElement,
+    /// After an error, up to the next line that begins with `{`.
+    Discarding,
+}
+
+impl Values {
+    pub(crate) fn new(unrolls_arrays: bool, lines_before: u64) -> Self {
+        Self { state: State::Outside, unrolls_arrays, at: Location::after_lines(lines_before) }
+    }
+
+    /// Splits a text up to its first error.
+    pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
+        let (mut ranges, mut consumed, mut error) = (Vec::new(), 0, None);
+        let location = |mut start: Location, offset: usize| {
+            start.advance(&text[..offset]);
+            start
+        };
+        while error.is_none() {
+            if self.state == State::Discarding {
+                let Some(found) = memchr::memmem::find(&text[consumed..], b"\n{") else {
+                    let kept = if text.ends_with(b"\r\n") { 2 } else { 1 };
+                    consumed = consumed.max(text.len().saturating_sub(kept));
+                    break;
+                };
+                (consumed, self.state) = (consumed + found, State::Outside);
+            }
+            let begin = skip_space(text, consumed);
+            let Some(first) = text.get(begin) else {
+                // A CR stays until it is clear whether an LF belongs to it.
+                consumed = consumed.max(begin - usize::from(text.ends_with(b"\r")));
+                if end == End::Finished && self.state != State::Outside {
+                    error = Some(syntax(location(self.at, begin), "the array isn't closed").fatal());
+                }
+                break;
+            };
+            (consumed, self.state) = match (self.state, first) {
+                (State::Outside, _) if text[begin..].starts_with(BOM) => (begin + BOM.len(), State::Outside),
+                (State::Outside, _) if end < End::Finished && BOM.starts_with(&text[begin..]) => break,
+                (State::Outside, b'[') if self.unrolls_arrays => (begin + 1, State::AfterBracket),
+                (State::AfterBracket | State::AfterElement, b']') => (begin + 1, State::Outside),
+                (State::AfterElement, b',') => (begin + 1, State::AfterComma),
+                (State::AfterElement, _) => {
+                    error = Some(syntax(location(self.at, begin), "expected `,` or `]`").fatal());
+                    break;
+                }
+                (state, _) => match value_length(&text[begin..], end, max_bytes, || location(self.at, begin))
+                {
+                    Ok(None) => break,
+                    Ok(Some(length)) => {
+                        ranges.push(begin..begin + length);
+                        (begin + length, if state == State::Outside { state } else { State::AfterElement })
+                    }
+                    Err(invalid) => {
+                        // Nothing tells where the next element of an array begins.
+                        error = Some(if state == State::Outside { invalid } else { invalid.fatal() });
+                        (begin + 1, State::Discarding)
+                    }
+                },
+            };
+        }
+        self.at.advance(&text[..consumed]);
+        let events = (!ranges.is_empty()).then(|| Events::json(text.slice(..consumed), ranges));
+        Step { consumed, events, error }
+    }
+}
+
+/// Returns the length of the value at the start of a text, or `None` if more of it may come.
+fn value_length(
+    text: &[u8],
+    end: End,
+    max_bytes: usize,
+    at: impl Fn() -> Location,
+) -> Result<Option<usize>, Error> {
+    let length = match find_end(text, 0) {
+        Some(length) if length < text.len() || end >= End::Flushed || !text[length - 1].is_ascii_digit() => {
+            str::from_utf8(&text[..length]).or_else(|_| utf8(&text[..length], at()))?;
+            Some(length)
+        }
+        Some(_) => None,
+        None if end < End::Finished && is_unfinished(text) => None,
+        None => {
+            let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+            return Err(match values.next() {
+                Some(Err(error)) => Error::not_json(&error, at()),
+                _ => Error::not_a_value(&text[..values.byte_offset()], at()),
+            });
+        }
+    };
+    if length.unwrap_or(text.len()) > max_bytes {
+        return Err(
+            Error::too_large("value", at().lines, max_bytes).help("save it with a line for each event")
+        );
+    }
+    Ok(length)
+}
+
+/// Whether a text is the start of a JSON value.
+pub(crate) fn is_unfinished(text: &[u8]) -> bool {
+    let is_cut = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
+    // serde_json calls a number invalid if it ends before a digit that it needs.
+    let needs_digit = matches!(text, [.., b'-' | b'+' | b'.' | b'e' | b'E']);
+    is_cut(text)
+        || needs_digit && {
+            let completed = [text, b"0"].concat();
+            is_cut(&completed) || find_end(&completed, 0) == Some(completed.len())
+        }
+}
+
+fn syntax(at: Location, cause: &str) -> Error {
+    let text = format!("line {}, column {}: this isn't JSON: {cause}", at.lines + 1, at.bytes + 1);
+    Error::new(ErrorKind::NotJson, text)
+}
