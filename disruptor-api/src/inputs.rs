@@ -1,5 +1,7 @@
 //! The kinds of inputs, their options and their status.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -32,7 +34,7 @@ impl InputDefinition {
     }
 }
 
-/// The form of a text with events.
+/// How a text is split into events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -47,6 +49,53 @@ pub enum Form {
     Csv,
     /// Each line is an event, whatever it is.
     Text,
+}
+
+/// What a table doesn't say about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct CsvOptions {
+    /// The separator, such as `;` or `tab`. The default follows from the header.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub separator: Option<String>,
+    /// The decimal mark. The default follows from the numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub decimal: Option<DecimalMark>,
+    /// The types of columns by name; `*` stands for all others. The default follows from a column's first
+    /// value.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub types: BTreeMap<String, ColumnType>,
+}
+
+/// The character before the fraction of a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DecimalMark {
+    /// As in `1,200.75`.
+    Point,
+    /// As in `1.200,75`.
+    Comma,
+}
+
+/// The JSON type of a column's values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ColumnType {
+    /// Strings.
+    String,
+    /// Numbers.
+    Number,
+    /// `true` and `false`.
+    Boolean,
 }
 
 /// Takes a line for each event from everybody who connects.
@@ -64,9 +113,12 @@ pub struct TcpInput {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub answers: bool,
-    /// The form of the events. The default is JSON.
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// The format of the events. The default is JSON.
+    #[serde(alias = "format", default, skip_serializing_if = "is_default")]
     pub form: Form,
+    /// How to read a table. Any of these options implies the format `csv`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub csv: CsvOptions,
     /// The number of connections at a time. The default is 100.
     #[serde(default = "hundred")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 100))]
@@ -89,15 +141,18 @@ impl TcpInput {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FileInput {
-    /// The file, or several with `*` and `?` in the name. Files with `.gz` and `.zst` are unpacked.
+    /// The file, or several with `*` and `?` in the name. Compressed files (gzip, zstd) are read, too.
     #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
-    /// The form of the events. The default is that of the name: a table for `.csv` and `.tsv`, else JSON.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The format of the events. The default is that of the name: a table for `.csv` and `.tsv`, else JSON.
+    #[serde(alias = "format", default, skip_serializing_if = "Option::is_none")]
     pub form: Option<Form>,
-    /// Whether to go on behind a line that can't be read. Otherwise the input waits there until it is
+    /// How to read a table. Any of these options implies the format `csv`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub csv: CsvOptions,
+    /// Whether to skip a line that can't be read. Otherwise the input waits there until it is
     /// corrected.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(alias = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
 }
@@ -111,17 +166,20 @@ impl FileInput {
 }
 
 /// Reads the standard input.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct StdinInput {
-    /// The form of the events. The default is JSON.
-    #[serde(skip_serializing_if = "is_default")]
+    /// The format of the events. The default is JSON.
+    #[serde(alias = "format", skip_serializing_if = "is_default")]
     pub form: Form,
-    /// Whether to go on behind a line that can't be read. Otherwise the input ends there.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// How to read a table. Any of these options implies the format `csv`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub csv: CsvOptions,
+    /// Whether to skip a line that can't be read. Otherwise the input ends there.
+    #[serde(alias = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
 }
@@ -143,7 +201,13 @@ pub struct InputStatus {
     /// The address on which it listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// What went wrong last, with its place.
+    /// The number of lines, rows and files that it has skipped or lost since the pipeline started.
+    #[serde(default)]
+    pub skipped: u64,
+    /// The files that it can't read now, each with the cause. It keeps reading the others.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+    /// The last error, with its location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
@@ -166,11 +230,11 @@ pub enum InputState {
     /// It takes events as they come.
     #[default]
     Running,
-    /// It waits for a remedy: `last_error` says which.
+    /// It is blocked until the error in `last_error` is fixed.
     Waiting,
     /// It has read everything.
     Ended,
-    /// It has stopped at a mistake.
+    /// It has stopped at an error.
     Failed,
     /// A value that this version doesn't know. Servers never send it.
     #[serde(other)]
@@ -188,6 +252,6 @@ fn hundred() -> u32 {
     100
 }
 
-fn is_default(form: &Form) -> bool {
-    *form == Form::default()
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -53,7 +53,7 @@ impl Decoder {
             Format::Ndjson => Layout::Lines(Lines::new(true, 0)),
             Format::Text => Layout::Lines(Lines::new(false, 0)),
             Format::Csv => Layout::Table(Box::new(Table::new(options.csv.clone(), 0))),
-            Format::Json | Format::JsonOrNdjson | Format::Detect => Layout::Unknown(0),
+            Format::Json | Format::JsonOrNdjson | Format::NdjsonFile | Format::Detect => Layout::Unknown(0),
         };
         Self {
             options,
@@ -90,10 +90,16 @@ impl Decoder {
         self.text.trim_ascii().is_empty()
     }
 
-    /// Whether the text has turned out to have an event on each line.
+    /// Returns what the text has turned out to be: `Json` stands for arrays and values that span lines.
     #[must_use]
-    pub fn has_lines(&self) -> bool {
-        matches!(self.layout, Layout::Lines(_))
+    pub fn format(&self) -> Option<Format> {
+        match self.layout {
+            Layout::Lines(_) if self.options.format == Format::Text => Some(Format::Text),
+            Layout::Lines(_) => Some(Format::Ndjson),
+            Layout::Values(_) => Some(Format::Json),
+            Layout::Table(_) => Some(Format::Csv),
+            Layout::Unknown(_) | Layout::Failed => None,
+        }
     }
 
     /// Adds a chunk.
@@ -164,8 +170,11 @@ impl Decoder {
         }
         let is_array = line.starts_with(b"[");
         let holds_events = is_array
-            && (self.options.format == Format::Json
-                || matches!(line.get(skip_space(line, 1)), Some(b'{' | b']')));
+            && match self.options.format {
+                Format::Json => true,
+                Format::NdjsonFile => false,
+                _ => matches!(line.get(skip_space(line, 1)), Some(b'{' | b']')),
+            };
         let is_unfinished = is_unfinished(line);
         self.layout = if holds_events && (is_unfinished || is_value(line))
             || is_unfinished && !is_cut && (is_array || line.starts_with(b"{"))

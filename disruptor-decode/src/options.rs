@@ -13,6 +13,8 @@ pub enum Format {
     Json,
     /// Like `Json`, except that a first line with a whole array of anything but objects is one event.
     JsonOrNdjson,
+    /// Like `Json`, except that a first line with a whole array is always one event.
+    NdjsonFile,
     /// A table with a header. Each row becomes an object.
     Csv,
     /// Each line is an event, whatever it contains.
@@ -33,7 +35,7 @@ impl Format {
         });
         match extension? {
             "csv" | "tsv" => Some(Self::Csv),
-            "ndjson" | "jsonl" => Some(Self::Ndjson),
+            "ndjson" | "jsonl" => Some(Self::NdjsonFile),
             "json" => Some(Self::Json),
             _ => None,
         }
@@ -66,9 +68,48 @@ pub struct CsvOptions {
     pub(crate) separator: Option<u8>,
     pub(crate) decimal: Option<DecimalMark>,
     pub(crate) types: BTreeMap<String, ColumnType>,
+    pub(crate) syntax: Syntax,
+}
+
+/// Where users write [`CsvOptions`]. Errors spell their fix in that way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Syntax {
+    /// `csv: {decimal: comma}`
+    #[default]
+    Config,
+    /// `--decimal comma`
+    Flags,
+    /// `&decimal=comma`
+    Query,
+}
+
+impl Syntax {
+    pub(crate) fn decimal(self, mark: &str) -> String {
+        match self {
+            Self::Config => format!("`csv: {{decimal: {mark}}}`"),
+            Self::Flags => format!("`--decimal {mark}`"),
+            Self::Query => format!("`&decimal={mark}`"),
+        }
+    }
+
+    pub(crate) fn types(self, column: &str, kind: &str) -> String {
+        let quote = if column.chars().all(|char| char.is_alphanumeric() || char == '_') { "" } else { "'" };
+        match self {
+            Self::Config => format!("`csv: {{types: {{{quote}{column}{quote}: {kind}}}}}`"),
+            Self::Flags => format!("`--types {quote}{column}:{kind}{quote}`"),
+            Self::Query => format!("`&types={column}:{kind}`"),
+        }
+    }
 }
 
 impl CsvOptions {
+    /// Returns the defaults, for users who write options in this way.
+    #[must_use]
+    pub fn new(syntax: Syntax) -> Self {
+        Self { syntax, ..Self::default() }
+    }
+
     /// Sets the separator: an ASCII punctuation mark, a space, or `tab`.
     ///
     /// # Errors

@@ -45,7 +45,7 @@ impl Values {
                     consumed = consumed.max(text.len().saturating_sub(kept));
                     break;
                 };
-                (consumed, self.state) = (consumed + found, State::Outside);
+                (consumed, self.state) = (consumed + found + 1, State::Outside);
             }
             let begin = skip_space(text, consumed);
             let Some(first) = text.get(begin) else {

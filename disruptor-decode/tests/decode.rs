@@ -85,7 +85,8 @@ fn array_on_one_line_holds_events_if_the_format_or_its_elements_say_so() {
     check(Format::JsonOrNdjson, "[1,2]\n", &["[1,2]"]);
     check(Format::JsonOrNdjson, "[1,2]\n[3]\n", &["[1,2]", "[3]"]);
     check(Format::JsonOrNdjson, "[]\n", &[]);
-    check(Format::Ndjson, "[{},{}]\n", &["[{},{}]"]);
+    check(Format::NdjsonFile, "[{},{}]\n", &["[{},{}]"]);
+    check(Format::NdjsonFile, "[{},\n{}]\n", &["{}", "{}"]);
     let long = format!("[{}{{}}]", "{},".repeat(50_000));
     let mut small = Options::new(Format::JsonOrNdjson);
     small.max_event_bytes = 10;
@@ -200,7 +201,7 @@ fn first_value_decides_the_type_of_a_column() {
     }
     check_column(',', &["\"12345\"", "01234"], &["\"12345\"", "\"01234\""]);
     let refused = "!line 3: column `v`: `01234` isn't a plain number, as the values above it are; correct \
-                   the value, or set `types` to `v:string`";
+                   the value, or add `csv: {types: {v: string}}`";
     check_column(
         ',',
         &["12345", "01234", "12E3", "n/a", "6"],

@@ -4,7 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use disruptor_decode::Part;
 use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence};
+
+/// Returns decoded events as messages.
+#[inline]
+pub(crate) fn messages(part: Part<'_>) -> impl Iterator<Item = Message<'_>> + Clone {
+    part.iter()
+        .map(move |payload| if part.is_json() { Message::new(payload).json() } else { Message::new(payload) })
+}
 
 /// Who may publish to a pipeline: everybody, or one at a time.
 #[derive(Clone, Debug, Default)]

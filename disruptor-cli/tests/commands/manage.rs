@@ -79,9 +79,9 @@ fn tables_and_other_files_become_the_same_events_however_they_were_saved() {
         server.run(&["event", "batch", name, file.to_str().expect("UTF-8")]);
         assert_eq!(server.data(name), EVENTS, "{name}");
     }
-    let refused = server.feed(&["event", "batch", "orders", "-"], b"side;price\nsell;1,5\n");
+    let refused = server.feed(&["event", "batch", "orders", "-"], b"side;price\nsell;1,500\n");
     assert!(
-        refused.status.code() == Some(2) && errors(&refused).contains("line 2: column `price`: `1,5`"),
+        refused.status.code() == Some(2) && errors(&refused).contains("line 2: column `price`: `1,500`"),
         "{refused:?}"
     );
     let latin = server.feed(&["event", "batch", "orders", "-"], b"side;price\nZ\xfcrich;1\n");

@@ -7,7 +7,7 @@ use super::number::Number;
 use super::row::Cell;
 use crate::error::{Error, ErrorKind};
 use crate::options::DecimalMark::{Comma, Point};
-use crate::options::{ColumnType, CsvOptions, DecimalMark};
+use crate::options::{ColumnType, CsvOptions, DecimalMark, Syntax};
 
 /// How much of a value an error quotes.
 const MAX_QUOTED_CHARS: usize = 60;
@@ -31,6 +31,7 @@ struct Column {
     is_declared: bool,
     /// Whether an empty cell is an empty string instead of `null`.
     is_verbatim: bool,
+    syntax: Syntax,
 }
 
 impl Columns {
@@ -51,7 +52,14 @@ impl Columns {
             write_string(&name, &mut key);
             key.push(b':');
             let is_verbatim = own.is_none() && all == Some(ColumnType::String);
-            Column { name, key, kind: own.or(all), is_declared: own.or(all).is_some(), is_verbatim }
+            Column {
+                name,
+                key,
+                kind: own.or(all),
+                is_declared: own.or(all).is_some(),
+                is_verbatim,
+                syntax: options.syntax,
+            }
         };
         Ok(Self {
             columns: names.into_iter().map(column).collect(),
@@ -126,7 +134,7 @@ impl Columns {
             None => Ok(ColumnType::String),
             Some(number) if number.is_code() || number.is_like_phone() => Ok(ColumnType::String),
             Some(number) if number.is_like_list() => {
-                let help = format!("set `types` to `{0}:number` or `{0}:string`", shown(&column.name));
+                let help = format!("add {} or {}", column.typed("number"), column.typed("string"));
                 Err(column.error(text, "can be a number or a string", help))
             }
             Some(_) => Ok(ColumnType::Number),
@@ -136,12 +144,12 @@ impl Columns {
 
 impl Column {
     fn number<'a>(&self, text: &'a str, mark: Option<DecimalMark>) -> Result<Number<'a>, Error> {
-        let or_string = || format!("or `types` to `{}:string`", shown(&self.name));
+        let (or_string, decimal) = (|| self.typed("string"), |mark| self.syntax.decimal(mark));
         let (point, comma) = (Number::parse(text, Point), Number::parse(text, Comma));
         let (number, other) = if mark == Some(Comma) { (comma, point) } else { (point, comma) };
         match (number, other) {
             (Some(number), Some(other)) if number != other && mark.is_none() => {
-                let help = format!("set `decimal` to `point` or `comma`, {}", or_string());
+                let help = format!("add {}, {} or {}", decimal("point"), decimal("comma"), or_string());
                 Err(self.error(text, "can have a decimal mark or a thousands separator", help))
             }
             (Some(number), _) if self.is_declared || !number.is_code() => Ok(number),
@@ -149,10 +157,14 @@ impl Column {
                 let (its, expected) =
                     if mark == Some(Comma) { ("point", "comma") } else { ("comma", "point") };
                 let cause = format!("has a decimal {its}, but this table has a decimal {expected}");
-                Err(self.error(text, &cause, format!("set `decimal` to `{its}`, {}", or_string())))
+                Err(self.error(text, &cause, format!("add {} or {}", decimal(its), or_string())))
             }
             _ => Err(self.mismatch(text, "a plain number")),
         }
+    }
+
+    fn typed(&self, kind: &str) -> String {
+        self.syntax.types(&shown(&self.name), kind)
     }
 
     fn error(&self, value: &str, cause: &str, help: String) -> Error {
@@ -163,7 +175,7 @@ impl Column {
     fn mismatch(&self, value: &str, expected: &str) -> Error {
         let reason =
             if self.is_declared { "as the column's type demands" } else { "as the values above it are" };
-        let help = format!("correct the value, or set `types` to `{}:string`", shown(&self.name));
+        let help = format!("correct the value, or add {}", self.typed("string"));
         self.error(value, &format!("isn't {expected}, {reason}"), help)
     }
 }

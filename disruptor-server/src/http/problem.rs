@@ -6,11 +6,10 @@ use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Code, Problem, Refusal, build};
+use disruptor_decode::ErrorKind;
 use disruptor_engine::{CommitError, ConsumeError, Error, PublishError};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
-
-use crate::text::{Mistake, MistakeKind};
 
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -111,21 +110,15 @@ impl IntoResponse for Failure {
     }
 }
 
-impl From<Mistake> for Failure {
-    fn from(mistake: Mistake) -> Self {
-        let status = match mistake.kind {
-            MistakeKind::Wrong | MistakeKind::NotJson => StatusCode::BAD_REQUEST,
-            MistakeKind::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            MistakeKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+impl From<disruptor_decode::Error> for Failure {
+    fn from(error: disruptor_decode::Error) -> Self {
+        let failure = match error.kind {
+            ErrorKind::Encoding => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, error.text),
+            ErrorKind::TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.text),
+            ErrorKind::NotJson => Self::bad_request(error.text).code(Code::NotJson),
+            _ => Self::bad_request(error.text),
         };
-        let mut failure = Self::new(status, mistake.text);
-        if matches!(mistake.kind, MistakeKind::NotJson) {
-            failure.0.code = Code::NotJson;
-        }
-        match mistake.help {
-            Some(help) => failure.help(help),
-            None => failure,
-        }
+        error.help.into_iter().fold(failure, Self::help)
     }
 }
 

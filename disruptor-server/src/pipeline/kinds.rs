@@ -5,7 +5,7 @@ use std::sync::Arc;
 use disruptor_api::Problem;
 
 use crate::inlet::Inlet;
-use crate::input::Sources;
+use crate::inputs::Sources;
 use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
 
 /// What the definitions of pipelines can use besides the built-in stages. Pipelines that are created with

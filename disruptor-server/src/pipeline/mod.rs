@@ -46,7 +46,7 @@ pub(crate) use worker::Latency;
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
-use crate::input::Inputs;
+use crate::inputs::Inputs;
 pub use crate::released::{
     Defaults, Definition, ExecStage, FileInput, FileStage, Form, HttpStage, InputDefinition, InputState,
     InputStatus, NatsStage, PipelineState, PipelineStatus, RouteStage, StageDefinition, StageStatus,
@@ -103,7 +103,7 @@ impl Plan {
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
             problems.extend(
-                crate::input::check(input, name, &kinds.sources)
+                crate::inputs::check(input, name, &kinds.sources)
                     .into_iter()
                     .map(|problem| problem.within(&place)),
             );

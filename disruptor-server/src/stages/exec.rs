@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use disruptor_api::{ExecStage, Secret};
+use disruptor_decode::is_value;
 use disruptor_engine::{Event, Outcome, Sequence};
 use serde::Deserialize;
 
@@ -12,7 +13,6 @@ use super::handler::{Failure, Handler, Recipe, Taken};
 use super::process::{Program, Trouble};
 use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
-use crate::text::is_value;
 
 /// What a program can say against an event.
 #[derive(Debug, Deserialize)]

@@ -2,10 +2,9 @@
 
 mod dead;
 mod generate;
-mod input;
 mod publish;
 mod read;
-mod table;
+mod source;
 
 use clap::Subcommand;
 

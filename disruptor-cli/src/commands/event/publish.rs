@@ -10,8 +10,7 @@ use clap::Args;
 use disruptor_client::{Error, Message, Pipeline, Published};
 use serde_json::{Value, json};
 
-use super::input::{Input, line_ends};
-use super::table;
+use super::source::{Decoding, Source, unreadable};
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::Failure;
@@ -44,11 +43,10 @@ pub(crate) struct Publish {
     #[arg(long, short, conflicts_with = "data")]
     file: Option<PathBuf>,
     /// Publish the whole input as one event, whatever it is
-    #[arg(long, conflicts_with = "data")]
+    #[arg(long, conflicts_with_all = ["data", "Decoding"])]
     whole: bool,
-    /// Publish all values of a table as texts, also numbers
-    #[arg(long, conflicts_with_all = ["data", "whole"])]
-    text: bool,
+    #[command(flatten)]
+    decoding: Decoding,
     #[command(flatten)]
     envelope: Envelope,
     /// Wait until this stage has handled the event, and print the outcome
@@ -66,15 +64,14 @@ pub(crate) struct Publish {
   disruptor event batch orders day.csv                  an event for each row, with the header's names
   disruptor event batch orders day.csv --id day-41      safe to repeat after any failure
 
-Line ends, byte order marks, UTF-16 and the separator of a table are recognized.")]
+Line ends, byte order marks, UTF-16, gzip, zstd and the separator of a table are recognized.")]
 pub(crate) struct Batch {
     /// The pipeline's name
     pipeline: String,
     /// The file; `-` is the standard input
     file: PathBuf,
-    /// Publish all values of a table as texts, also numbers
-    #[arg(long)]
-    text: bool,
+    #[command(flatten)]
+    decoding: Decoding,
     #[command(flatten)]
     envelope: Envelope,
 }
@@ -121,9 +118,9 @@ impl Envelope {
 
 impl Batch {
     pub(super) fn into_publish(self) -> Publish {
-        let Self { pipeline, file, text, envelope } = self;
+        let Self { pipeline, file, decoding, envelope } = self;
         let (data, until) = (vec![], None);
-        Publish { pipeline, data, file: Some(file), whole: false, text, envelope, until, timeout: 0.0 }
+        Publish { pipeline, data, file: Some(file), whole: false, decoding, envelope, until, timeout: 0.0 }
     }
 }
 
@@ -163,56 +160,44 @@ impl Publish {
         )
     }
 
-    /// Publishes lines as they come. What isn't a line of JSON for each event is read to its end: a table, an
-    /// array, or JSON over several lines.
-    fn publish_input(&self, shared: &Shared, input: impl Read + Send + 'static) -> Result<(), Failure> {
+    /// Publishes the events of a file or of the standard input.
+    fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result<(), Failure> {
         // A wrong name or address ends this at once, and later the server may be restarted.
         client::connect(shared)?.pipeline(&self.pipeline).get()?;
         let pipeline = client::connect_patiently(shared, PATIENCE)?.pipeline(&self.pipeline);
         let id = &self.envelope.id;
         if self.whole {
-            let whole = Input::new(input).rest()?;
+            let mut whole = Vec::new();
+            input.read_to_end(&mut whole).map_err(unreadable)?;
             let message = self.envelope.message(&pipeline, id.clone());
             return print(shared.output, &message.publish_bytes("application/octet-stream", &whole)?);
         }
-        let mut input = Input::new(disruptor_journal::command::decoded(input).map_err(unreadable)?);
-        let first = input.take(1)?;
-        if is_json_line(&first) {
-            return self.publish_lines(shared.output, &pipeline, first, input);
-        }
-        let whole = [first, input.rest()?].concat();
-        if whole.trim_ascii().is_empty() {
-            return Err(Failure::usage("the input is empty").help("write a line of JSON for each event"));
-        }
-        if let Some(lines) = table::to_lines(&whole, self.text)? {
-            return self.publish_lines(shared.output, &pipeline, vec![], Input::new(io::Cursor::new(lines)));
-        }
-        let message = self.envelope.message(&pipeline, id.clone());
-        print(shared.output, &message.publish_bytes("application/json", &whole)?)
+        self.publish_lines(
+            shared.output,
+            &pipeline,
+            Source::open(input, self.file.as_deref(), &self.decoding)?,
+        )
     }
 
-    fn publish_lines(
-        &self,
-        format: Format,
-        pipeline: &Pipeline,
-        mut lines: Vec<u8>,
-        mut input: Input,
-    ) -> Result<(), Failure> {
+    fn publish_lines(&self, format: Format, pipeline: &Pipeline, mut source: Source) -> Result<(), Failure> {
         let id = &self.envelope.id;
-        let (mut total, mut last, mut requests, mut lines_before) = (0, Value::Null, 0, 0);
+        let (mut total, mut last, mut requests) = (0, Value::Null, 0);
         let (mut shown, mut is_shown) = (Instant::now(), false);
-        // With an id, the same input must always be divided in the same way.
-        if id.is_some() {
-            lines.extend(input.take_all(MOST_EVENTS - line_ends(&lines).count())?);
-        } else if lines.is_empty() {
-            lines = input.take(MOST_EVENTS)?;
-        }
-        while !lines.is_empty() {
+        loop {
+            // With an id, the same input must always be divided in the same way.
+            let lines = if id.is_some() { source.take_all(MOST_EVENTS) } else { source.take(MOST_EVENTS) };
+            let lines = lines.map_err(|mut failure| {
+                failure.stored += total;
+                failure
+            })?;
+            if lines.is_empty() {
+                break;
+            }
             let message = self.envelope.message(pipeline, id.as_ref().map(|id| format!("{id}-{requests}")));
             let published = message.publish_lines(&lines).map_err(|error| {
                 let may_be_stored =
                     id.is_none() && matches!(error, Error::Unreachable { was_sent: true, .. });
-                let mut failure = Failure::from(error.after_lines(lines_before));
+                let mut failure = Failure::from(error);
                 failure.stored += total;
                 if may_be_stored {
                     let text =
@@ -221,7 +206,6 @@ impl Publish {
                 }
                 failure
             })?;
-            lines_before += line_ends(&lines).count() as u64;
             total += published.events;
             last = published.sequence.into();
             requests += 1;
@@ -229,7 +213,6 @@ impl Publish {
                 anstream::eprint!("\r{total} events");
                 (shown, is_shown) = (Instant::now(), true);
             }
-            lines = if id.is_some() { input.take_all(MOST_EVENTS)? } else { input.take(MOST_EVENTS)? };
         }
         if is_shown {
             anstream::eprint!("\r\x1b[K");
@@ -240,13 +223,4 @@ impl Publish {
 
 fn print(format: Format, published: &Published) -> Result<(), Failure> {
     show(format, &json!(published), FIELDS)
-}
-
-fn unreadable(error: io::Error) -> Failure {
-    Failure::usage(format!("cannot read the events: {error}"))
-}
-
-fn is_json_line(line: &[u8]) -> bool {
-    !line.trim_ascii_start().starts_with(b"[")
-        && serde_json::from_slice::<serde::de::IgnoredAny>(line).is_ok()
 }

@@ -11,7 +11,8 @@ use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use disruptor_api::{Outcome as StageOutcome, Published, build};
+use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
+use disruptor_decode::{CsvOptions, Events, Format, Options, Part, Syntax};
 use disruptor_engine::{Outcome, Receipt};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -19,10 +20,10 @@ use utoipa::IntoParams;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find};
 use crate::app::App;
+use crate::inlet::messages;
 use crate::pipeline::Turn;
 use crate::pipelines::Hosted;
 use crate::settings::Limits;
-use crate::text::{Events, Part, no_event};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
 pub(super) use several::{__path_publish_to_several, publish_to_several};
@@ -63,6 +64,39 @@ pub(super) struct PublishQuery {
     /// The longest time to wait for the stage, in seconds. The default is 30.
     #[param(required = false, minimum = 0, maximum = 300)]
     timeout: Option<f64>,
+    /// `csv` makes an event of each row of a table, whatever the request's type is.
+    #[param(required = false, pattern = "^csv$")]
+    format: Option<String>,
+    /// The separator of the table, such as `;` or `tab`. The default follows from the header.
+    #[param(required = false)]
+    separator: Option<String>,
+    /// The decimal mark of the table, `point` or `comma`. The default follows from the numbers.
+    #[param(required = false)]
+    decimal: Option<String>,
+    /// The types of the table's columns, such as `zip:string,price:number`. The default follows from each
+    /// column's first value.
+    #[param(required = false)]
+    types: Option<String>,
+}
+
+impl PublishQuery {
+    /// Returns how to read the request's table, if it asks for that.
+    fn table(&self) -> Result<Option<Options>, String> {
+        match self.format.as_deref() {
+            Some("csv") => {}
+            Some(other) => return Err(format!("`format` can only be `csv`, not `{}`", other.escape_debug())),
+            None if [&self.separator, &self.decimal, &self.types].into_iter().all(Option::is_none) => {
+                return Ok(None);
+            }
+            None => return Err("`separator`, `decimal` and `types` need `format=csv`".to_owned()),
+        }
+        let mut options = Options::new(Format::Csv);
+        options.csv = CsvOptions::new(Syntax::Query);
+        self.separator.iter().try_for_each(|separator| options.csv.set_separator(separator))?;
+        self.decimal.iter().try_for_each(|mark| mark.parse().map(|mark| options.csv.set_decimal(mark)))?;
+        self.types.iter().try_for_each(|list| options.csv.set_types(list))?;
+        Ok(Some(options))
+    }
 }
 
 /// How to repeat a request.
@@ -126,7 +160,7 @@ impl Envelope {
     async fn publish(&self, hosted: &Hosted, part: Part<'_>, before: u64) -> Result<Receipt, Failure> {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         if [key, kind, correlation, causation, &self.idempotency_key].into_iter().all(Option::is_none) {
-            return Ok(hosted.publish(part.messages()).await?);
+            return Ok(hosted.publish(messages(part)).await?);
         }
         let ids: Vec<Option<String>> = match &self.idempotency_key {
             None => vec![None; part.len()],
@@ -139,7 +173,7 @@ impl Envelope {
                 .map(|number| Some(if number == 0 { key.clone() } else { format!("{key}/{number}") }))
                 .collect(),
         };
-        let messages = part.messages().zip(&ids).map(|(mut message, id)| {
+        let messages = messages(part).zip(&ids).map(|(mut message, id)| {
             let fields = [
                 (key, disruptor_engine::Message::key as fn(_, _) -> _),
                 (kind, disruptor_engine::Message::kind),
@@ -179,7 +213,7 @@ impl Envelope {
             let sequence = committed(hosted, &receipt).await?;
             last = Some((receipt, sequence));
         }
-        last.ok_or_else(|| no_event().into())
+        last.ok_or_else(|| disruptor_decode::Error::no_event().into())
     }
 }
 
@@ -240,7 +274,7 @@ impl Form {
 ///
 /// Answers when all of them are on the disk. Send one JSON value, an array of events, or a line for each
 /// event (`application/x-ndjson`), which may go on for any time. Plain `curl -d` works, too. Every other type
-/// is one event with these bytes.
+/// is one event with these bytes, unless `format=csv` asks for an event for each row of a table.
 ///
 /// With `Accept: application/x-ndjson`, lines are acknowledged as they become durable.
 #[utoipa::path(
@@ -288,17 +322,22 @@ pub(super) async fn publish_to(
 ) -> Result<Response, Failure> {
     let hosted = find(app, pipeline)?;
     let form = Form::of(headers)?;
+    let table = query.table().map_err(|cause| Failure::bad_request(cause).code(Code::InvalidParameter))?;
     let envelope = Envelope::new(query, headers)?;
-    if form == Form::Lines && envelope.query.until.is_none() {
+    if form == Form::Lines && table.is_none() && envelope.query.until.is_none() {
         let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
         let acknowledges = accepts.contains("ndjson");
         return stream::publish_lines(hosted, envelope, body, app.stops(), acknowledges).await;
     }
     let limits = &app.settings().limits;
     let body = read_all(body, limits).await?;
-    let events = match form {
-        Form::Bytes => Events::one(body),
-        form => Events::find(body, form == Form::Unknown)?,
+    let events = match (table, form) {
+        (Some(table), _) => disruptor_decode::decode(body, table)?,
+        (None, Form::Bytes) => Events::one(body),
+        (None, Form::Lines) if !body.trim_ascii().is_empty() => {
+            disruptor_decode::decode(body, Options::new(Format::Ndjson))?
+        }
+        (None, form) => Events::find(body, form == Form::Unknown)?,
     };
     store(&hosted, &envelope, &events).await.map(|published| json(StatusCode::OK, &published))
 }
@@ -318,7 +357,7 @@ async fn store(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<
         return Err(Failure::bad_request(format!("`timeout` must be from 0 to {LONGEST_WAIT} seconds")));
     }
     let turn = take_turn(hosted)?;
-    if events.len() == 0 {
+    if events.is_empty() {
         let sequence = hosted.pipeline.stream().committed() - 1;
         return Ok(build!(Published { sequence }));
     }

@@ -11,6 +11,7 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, build};
+use disruptor_decode::Events;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -19,7 +20,6 @@ use crate::http::forward::{Caller, Leader};
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Shared, find};
 use crate::pipelines::Hosted;
-use crate::text::Events;
 
 /// Publish events to several pipelines
 ///

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{Published, build};
+use disruptor_decode::{Decoder, Error, Format, Options};
 use disruptor_engine::Receipt;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
@@ -18,13 +19,9 @@ use tokio::sync::{mpsc, watch};
 use super::{Envelope, committed};
 use crate::http::problem::{Failure, json};
 use crate::pipelines::Hosted;
-use crate::text::{Lines, no_event};
 
 /// The number of parts that may wait for the disk. The ring limits their events.
 const WAITING: usize = 256;
-
-/// The longest line, in bytes. The largest event is smaller.
-const LONGEST: usize = 16 << 20;
 
 /// A stream of lines may pause for any time: for a year.
 const STREAM_PAUSE: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -66,7 +63,7 @@ pub(super) async fn publish_lines(
         return match progress.end {
             Some(Err(failure)) if progress.events > 0 => Err(failure.stored(progress.events)),
             Some(Err(failure)) => Err(failure),
-            _ if progress.events == 0 => Err(no_event().into()),
+            _ if progress.events == 0 => Err(Error::no_event().into()),
             _ => Ok(json(
                 StatusCode::OK,
                 &build!(Published { sequence: progress.sequence, events: progress.events }),
@@ -81,7 +78,7 @@ pub(super) async fn publish_lines(
     let first = progress.wait_for(|progress| progress.events > 0 || progress.end.is_some()).await;
     let first = first.map(|progress| progress.clone()).unwrap_or_default();
     if first.events == 0 {
-        return Err(first.end.and_then(Result::err).unwrap_or_else(|| no_event().into()));
+        return Err(first.end.and_then(Result::err).unwrap_or_else(|| Error::no_event().into()));
     }
     progress.mark_changed();
     let lines = futures_util::stream::unfold(Some(progress), async |progress| {
@@ -136,7 +133,7 @@ async fn publish_all(
     receipts: &mpsc::Sender<(Receipt, u64)>,
 ) -> Result<(), Failure> {
     let most = hosted.pipeline.stream().ring_size() / 4;
-    let (mut lines, mut published) = (Lines::new(LONGEST), 0);
+    let (mut decoder, mut published) = (Decoder::new(Options::new(Format::Ndjson)), 0);
     loop {
         let part = tokio::select! {
             biased;
@@ -147,16 +144,18 @@ async fn publish_all(
             }
         };
         let has_ended = part.is_none();
-        let (events, mistake) = lines.push(part)?;
-        for part in events.parts(most) {
-            let receipt = envelope.publish(hosted, part, published).await?;
-            published += part.len() as u64;
-            if receipts.send((receipt, part.len() as u64)).await.is_err() {
-                return Ok(());
-            }
+        match part {
+            Some(part) => decoder.push(part),
+            None => decoder.finish(),
         }
-        if let Some(mistake) = mistake {
-            return Err(mistake.into());
+        for events in &mut decoder {
+            for part in events?.parts(most) {
+                let receipt = envelope.publish(hosted, part, published).await?;
+                published += part.len() as u64;
+                if receipts.send((receipt, part.len() as u64)).await.is_err() {
+                    return Ok(());
+                }
+            }
         }
         if has_ended {
             return Ok(());

@@ -1,15 +1,15 @@
 //! Stores how far the files of an input are read.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use disruptor_engine::Stream;
 
-use super::feed::{Progress, Stop};
 use super::known::AllKnown;
 use crate::auth::digest;
+use crate::inputs::feed::{Progress, Stop};
 
 /// How often an input that waits for the replicas looks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,7 +65,7 @@ impl Positions {
                 self.write(&text).map_err(|error| format!("cannot write {}: {error}", self.file.display()))
             }
         };
-        stored.map_err(Stop::Wrong)
+        stored.map_err(Stop::Error)
     }
 
     /// Waits until the next leader would have what is stored.
@@ -88,11 +88,6 @@ impl Positions {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let unfinished = self.file.with_extension("unfinished");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(text)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, &self.file)?;
-        File::open(directory)?.sync_all()
+        disruptor_engine::files::replace(&self.file, text)
     }
 }

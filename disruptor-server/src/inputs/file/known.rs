@@ -7,11 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use disruptor_decode::decompress;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-
-use super::unpack::unpack;
 
 /// The number of bytes by which files are told apart.
 const HEAD: usize = 1024;
@@ -44,10 +43,10 @@ impl Listed {
         if !metadata.is_file() || metadata.len() == 0 {
             return Ok(None);
         }
-        let text = unpack(file)?;
+        let text = decompress(file)?;
         let mut head = Vec::new();
-        let read = text.source.take(HEAD as u64).read_to_end(&mut head);
-        if head.is_empty() || read.is_err() && !text.is_packed {
+        let read = text.reader.take(HEAD as u64).read_to_end(&mut head);
+        if head.is_empty() || read.is_err() && !text.is_compressed {
             return read.map(|_| None);
         }
         Ok(Some(Self {
@@ -58,7 +57,7 @@ impl Listed {
             size: metadata.len(),
             modified: metadata.modified()?,
             head,
-            is_packed: text.is_packed,
+            is_packed: text.is_compressed,
         }))
     }
 }

@@ -1,17 +1,19 @@
-//! Publishes what an input has read, and tells how far it is.
+//! Publishes what an input has read, and reports its status.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use disruptor_api::{InputState, InputStatus, build};
+use disruptor_decode::{Events, Part};
 use disruptor_engine::{PublishError, Sequence};
 
-use crate::inlet::{Inlet, InletError};
-use crate::text::{Events, Part};
+use crate::inlet::{Inlet, InletError, messages};
+use crate::util::lock;
 
-/// The time between two attempts to publish.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often an input retries while its pipeline takes no events.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the thread of an input tells others, and what they tell it.
 #[derive(Debug, Default)]
@@ -29,12 +31,14 @@ struct Shown {
     state: InputState,
     address: Option<String>,
     last_error: Option<String>,
+    skipped: u64,
+    problems: Vec<String>,
 }
 
 // All orderings here are Relaxed: each value is read alone.
 impl Progress {
     fn shown(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shown)
     }
 
     pub(super) fn stop(&self) {
@@ -59,19 +63,25 @@ impl Progress {
         self.shown().address = Some(address);
     }
 
-    /// Remembers what went wrong, although the input goes on.
+    /// Counts a line, row or file that won't be published.
+    pub(super) fn skip(&self, reason: String) {
+        let mut shown = self.shown();
+        (shown.skipped, shown.last_error) = (shown.skipped + 1, Some(reason));
+    }
+
+    /// Records an error after which the input continues.
     pub(super) fn warn(&self, error: String) {
         self.shown().last_error = Some(error);
     }
 
-    /// The input waits for a remedy.
+    /// The input is blocked until this error is fixed.
     pub(super) fn wait(&self, error: String) {
         let mut shown = self.shown();
         (shown.state, shown.last_error) = (InputState::Waiting, Some(error));
     }
 
     /// The input works again.
-    pub(super) fn go_on(&self) {
+    pub(super) fn resume(&self) {
         self.shown().state = InputState::Running;
     }
 
@@ -102,17 +112,19 @@ impl Progress {
             events: self.events.load(Ordering::Relaxed),
             address: shown.address.clone(),
             last_error: shown.last_error.clone(),
+            skipped: shown.skipped,
+            problems: shown.problems.clone(),
         })
     }
 }
 
-/// Why an input can't go on.
+/// Why an input can't continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     /// It should stop, or its pipeline is closed.
     Asked,
-    /// Something is wrong with what it reads.
-    Wrong(String),
+    /// What it reads is invalid or unreadable.
+    Error(String),
 }
 
 /// What became of some events.
@@ -128,54 +140,46 @@ pub(super) enum Outcome {
 #[derive(Clone, Debug)]
 pub(super) struct Feed {
     inlet: Inlet,
-    /// The most events that are published at a time.
-    most: usize,
-    /// The sequence behind the last event that was published here.
+    max_batch_events: usize,
+    /// The sequence after the last event that was published here.
     next: Sequence,
     pub(super) progress: Arc<Progress>,
 }
 
 impl Feed {
     pub(super) fn new(inlet: Inlet, ring_size: usize, progress: Arc<Progress>) -> Self {
-        Self { inlet, most: (ring_size / 4).max(1), next: 0, progress }
+        Self { inlet, max_batch_events: (ring_size / 4).max(1), next: 0, progress }
     }
 
-    /// Returns the sequence behind the last event that was published here.
+    /// Returns the sequence after the last event that was published here.
     pub(super) fn next_sequence(&self) -> Sequence {
         self.next
     }
 
-    /// Publishes events, and returns when they are on the disk. `id` returns the id of each, by its number
-    /// here. If the pipeline refuses an event, those behind it are published only if `goes_on`.
+    /// Publishes events, and returns when they are on disk. `ids` has the prefix of their ids, and the number
+    /// of the first. The events after a refused one are published only if `skips_errors`.
     pub(super) fn publish(
         &mut self,
         events: &Events,
-        id: Option<&dyn Fn(usize) -> String>,
-        goes_on: bool,
+        mut ids: Option<(&str, u64)>,
+        skips_errors: bool,
     ) -> Result<Vec<Outcome>, Stop> {
-        let (mut outcomes, mut before) = (Vec::new(), 0);
-        for part in events.parts(self.most) {
-            let ids: Vec<_> = id.map_or_else(Vec::new, |id| (before..before + part.len()).map(id).collect());
-            before += part.len();
-            match self.send(part, &ids)? {
-                Outcome::Refused(_) if part.len() > 1 => {
-                    // One of them is at fault, and the others aren't.
-                    for (index, one) in part.singles().enumerate() {
-                        let outcome = self.send(one, ids.get(index..=index).unwrap_or_default())?;
-                        let is_refused = matches!(outcome, Outcome::Refused(_));
-                        outcomes.push(outcome);
-                        if is_refused && !goes_on {
-                            return Ok(outcomes);
-                        }
-                    }
-                }
-                outcome => {
-                    let is_refused = matches!(outcome, Outcome::Refused(_));
-                    outcomes.push(outcome);
-                    if is_refused && !goes_on {
-                        return Ok(outcomes);
-                    }
-                }
+        let mut outcomes = Vec::new();
+        let mut parts: VecDeque<_> = events.parts(self.max_batch_events).collect();
+        while let Some(part) = parts.pop_front() {
+            let name =
+                |(prefix, first)| (first..first + part.len() as u64).map(move |n| format!("{prefix}/{n}"));
+            let outcome = self.send(part, &ids.into_iter().flat_map(name).collect::<Vec<_>>())?;
+            let is_refused = matches!(outcome, Outcome::Refused(_));
+            if is_refused && part.len() > 1 {
+                // One of them is at fault, and the others aren't.
+                parts = part.singles().chain(parts).collect();
+                continue;
+            }
+            outcomes.push(outcome);
+            ids = ids.map(|(prefix, first)| (prefix, first + part.len() as u64));
+            if is_refused && !skips_errors {
+                break;
             }
         }
         Ok(outcomes)
@@ -183,7 +187,7 @@ impl Feed {
 
     fn send(&mut self, part: Part<'_>, ids: &[String]) -> Result<Outcome, Stop> {
         loop {
-            let messages = part.messages().enumerate().map(|(index, message)| match ids.get(index) {
+            let messages = messages(part).enumerate().map(|(index, message)| match ids.get(index) {
                 Some(id) => message.id(id),
                 None => message,
             });
@@ -197,10 +201,10 @@ impl Feed {
                 Err(error) if error.is_lasting() => return Ok(Outcome::Refused(error.to_string())),
                 Err(error) => {
                     self.progress.wait(error.to_string());
-                    if self.progress.sleep(PAUSE) {
+                    if self.progress.sleep(RETRY_INTERVAL) {
                         return Err(Stop::Asked);
                     }
-                    self.progress.go_on();
+                    self.progress.resume();
                 }
             }
         }

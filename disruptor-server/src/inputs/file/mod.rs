@@ -4,6 +4,9 @@
 //! the files may therefore be older than the events: after a restart, the input finds the last ones in the
 //! stream.
 
+mod known;
+mod positions;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -12,16 +15,54 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use disruptor_api::{FileInput, Form};
+use disruptor_api::{Code, FileInput, Problem};
+use disruptor_decode::{Decoder, decompress};
 use disruptor_engine::{ConsumeError, Consumer, Sequence, Start, Stream};
 use glob::Pattern;
+use known::{AllKnown, Listed, base};
+use positions::Positions;
 
-use super::Sources;
 use super::feed::{Feed, Stop};
-use super::known::{AllKnown, Listed, base};
-use super::positions::Positions;
-use super::reading::{PART, Reading};
-use super::unpack::unpack;
+use super::reading::{self, CHUNK_BYTES, Reading};
+use super::{Context, Kind, Sources};
+
+impl Kind for FileInput {
+    fn check(&self, sources: &Sources) -> Vec<Problem> {
+        let path = if let Err(reason) = check_path(Path::new(&self.path)) {
+            let text = format!("cannot read `{}`: {reason}", self.path.escape_debug());
+            Some(Problem::new(text).help("write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`"))
+        } else if !sources.may_read(Path::new(&self.path)) {
+            let text = format!("this server may not read `{}`", self.path.escape_debug());
+            let help = "the operator can allow it: add the whole path of its directory to `allow.read` in \
+                        the server's configuration";
+            Some(Problem::new(text).help(help).code(Code::NotAllowed))
+        } else {
+            None
+        };
+        path.map(|problem| problem.at("/path")).into_iter().chain(reading::check(&self.csv)).collect()
+    }
+
+    fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
+        let Context { name, directory, stream, is_replicated, sources } = *context;
+        let positions = Positions::new(directory, name, is_replicated.then_some(stream));
+        let files = Files::new(name, self.clone(), positions, stream, feed, sources.clone());
+        Box::new(move || files.run())
+    }
+
+    fn stores_position(&self) -> bool {
+        true
+    }
+}
+
+/// Returns why this can't be a file or a pattern for files.
+fn check_path(path: &Path) -> Result<(), &'static str> {
+    let name = path.file_name().and_then(|name| name.to_str()).ok_or("it names no file")?;
+    Pattern::new(name).map_err(|error| error.msg)?;
+    if path.parent().is_some_and(|directory| has_pattern(&directory.to_string_lossy())) {
+        return Err("only the name can have `*` and `?`, not the directory");
+    }
+    Ok(())
+}
 
 /// The time between two looks at the files.
 const LOOK: Duration = Duration::from_millis(200);
@@ -36,7 +77,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const QUIET: Duration = Duration::from_secs(60);
 
 /// The input's files.
-pub(super) struct Files {
+struct Files {
     input: FileInput,
     /// What the ids of all events begin with.
     id: String,
@@ -73,7 +114,7 @@ struct Open {
 }
 
 impl Files {
-    pub(super) fn new(
+    fn new(
         name: &str,
         input: FileInput,
         positions: Positions,
@@ -105,7 +146,7 @@ impl Files {
         }
     }
 
-    pub(super) fn run(mut self) {
+    fn run(mut self) {
         let progress = self.feed.progress.clone();
         if let Some(problem) = self.problem.take() {
             return progress.fail(problem);
@@ -118,7 +159,7 @@ impl Files {
         loop {
             match self.look() {
                 Ok(has_news) => {
-                    progress.go_on();
+                    progress.resume();
                     if !has_news && self.sources.is_local {
                         progress.end();
                         break;
@@ -127,11 +168,11 @@ impl Files {
                         break;
                     }
                 }
-                Err(Stop::Wrong(reason)) if self.sources.is_local => {
+                Err(Stop::Error(reason)) if self.sources.is_local => {
                     progress.fail(reason);
                     break;
                 }
-                Err(Stop::Wrong(reason)) => {
+                Err(Stop::Error(reason)) => {
                     progress.wait(reason);
                     if progress.sleep(PAUSE) {
                         break;
@@ -184,7 +225,7 @@ impl Files {
         let wanted = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let pattern = Pattern::new(&wanted).ok().filter(|_| has_pattern(&wanted));
         let failed =
-            |path: &Path, error: io::Error| Stop::Wrong(format!("cannot read {}: {error}", path.display()));
+            |path: &Path, error: io::Error| Stop::Error(format!("cannot read {}: {error}", path.display()));
         let entries = fs::read_dir(directory).map_err(|error| failed(directory, error))?;
         let (mut listed, mut seen) = (Vec::new(), HashMap::new());
         for entry in entries {
@@ -200,7 +241,7 @@ impl Files {
             let (Ok(metadata), Ok(real)) = (fs::metadata(&path), path.canonicalize()) else { continue };
             if !self.sources.may_read_real(&real) {
                 let text = format!("{} is a link to a file that this server may not read", path.display());
-                return Err(Stop::Wrong(text));
+                return Err(Stop::Error(text));
             }
             // Most files haven't changed since the last look.
             let is_same = |known: &Listed| {
@@ -218,7 +259,7 @@ impl Files {
         }
         self.seen = seen;
         if listed.is_empty() && self.sources.is_local && pattern.is_none() && !path.exists() {
-            return Err(Stop::Wrong(format!("cannot read {}: there is no such file", path.display())));
+            return Err(Stop::Error(format!("cannot read {}: there is no such file", path.display())));
         }
         listed.sort_by(|one, other| {
             let names = one.name.cmp(&other.name);
@@ -290,7 +331,7 @@ impl Files {
         };
         let result = self.read_on(number, &mut open, listed);
         let known = self.known.get(number).expect("it is being read");
-        let is_wrong = matches!(result, Err(Stop::Wrong(_)));
+        let is_wrong = matches!(result, Err(Stop::Error(_)));
         if std::mem::replace(&mut known.is_wrong, is_wrong) != is_wrong {
             self.store()?;
         }
@@ -304,18 +345,19 @@ impl Files {
     /// Opens a file where reading can go on.
     fn begin(&mut self, number: u64, listed: &Listed) -> Result<Open, Stop> {
         let failed =
-            |error: io::Error| Stop::Wrong(format!("cannot read {}: {error}", listed.path.display()));
-        let form = self.input.form.unwrap_or_else(|| form_of(&listed.name));
+            |error: io::Error| Stop::Error(format!("cannot read {}: {error}", listed.path.display()));
+        let options = reading::options(self.input.form, &self.input.csv, &listed.name);
         let known = self.known.get(number).expect("it was recognized");
         let (name, id) = (listed.path.display().to_string(), format!("{}/{number}", self.id));
-        let mut reading = Reading::new(name, form, self.input.skip_mistakes).resume(id, known.published);
+        let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
+        (reading.id, reading.published) = (Some(id), known.published);
         let mut file = File::open(&listed.path).map_err(failed)?;
         let offset = known.offset;
         if offset > 0 {
-            reading = reading.behind(known.lines, known.events, form);
+            (reading.decoder, reading.events) = (Decoder::resume(options, known.lines), known.events);
         }
         let source: Box<dyn Read + Send> = if listed.is_packed {
-            let mut source = unpack(file).map_err(failed)?.source;
+            let mut source = decompress(file).map_err(failed)?.reader;
             io::copy(&mut source.by_ref().take(offset), &mut io::sink()).map_err(failed)?;
             source
         } else {
@@ -333,13 +375,13 @@ impl Files {
         open: &mut Open,
         listed: Option<&Listed>,
     ) -> Result<(bool, bool), Stop> {
-        let (mut part, mut has_news) = (vec![0; PART], false);
+        let (mut part, mut has_news) = (vec![0; CHUNK_BYTES], false);
         loop {
             let read = match open.source.read(&mut part) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => {
                     let name = listed.map_or_else(|| "a file".to_owned(), |it| it.path.display().to_string());
-                    return Err(Stop::Wrong(format!("cannot read {name}: {error}")));
+                    return Err(Stop::Error(format!("cannot read {name}: {error}")));
                 }
                 Ok(read) => read,
             };
@@ -348,7 +390,8 @@ impl Files {
             }
             (has_news, open.changed) = (true, Instant::now());
             open.offset += read as u64;
-            let result = open.reading.push(Some(Bytes::copy_from_slice(&part[..read])), &mut self.feed);
+            open.reading.decoder.push(Bytes::copy_from_slice(&part[..read]));
+            let result = open.reading.publish(&mut self.feed);
             self.remember(number, open, result.is_ok());
             result?;
             if self.stored.elapsed() >= INTERVAL {
@@ -360,11 +403,12 @@ impl Files {
         }
         let is_quiet = open.changed.elapsed() >= QUIET;
         let has_ended = open.is_packed || self.sources.is_local || listed.is_none();
-        let result = if has_ended {
-            open.reading.push(None, &mut self.feed)
-        } else {
-            open.reading.look(is_quiet, &mut self.feed)
-        };
+        match (has_ended, is_quiet) {
+            (true, _) => open.reading.decoder.finish(),
+            (false, true) => open.reading.decoder.flush(),
+            (false, false) => open.reading.decoder.idle(),
+        }
+        let result = open.reading.publish(&mut self.feed);
         self.remember(number, open, result.is_ok());
         result?;
         if let Some(listed) = listed.filter(|_| open.is_packed) {
@@ -376,15 +420,15 @@ impl Files {
     /// Notes how far a file is read.
     fn remember(&mut self, number: u64, open: &Open, is_right: bool) {
         let known = self.known.get(number).expect("it is being read");
-        known.published = open.reading.published();
+        known.published = open.reading.published;
         if !is_right {
             return;
         }
-        if let Some((unfinished, lines)) = open.reading.unfinished() {
+        if let Some((unfinished, lines)) = open.reading.decoder.checkpoint() {
             (known.offset, known.lines) = (open.offset - unfinished as u64, lines);
-            known.events = open.reading.found();
+            known.events = open.reading.events;
         }
-        known.size = match (open.is_packed, open.reading.is_settled()) {
+        known.size = match (open.is_packed, open.reading.decoder.is_settled()) {
             // The size of a packed file is another one.
             (true, _) => 0,
             (false, true) => open.offset,
@@ -395,10 +439,4 @@ impl Files {
 
 fn has_pattern(name: &str) -> bool {
     name.contains(['*', '?', '['])
-}
-
-/// Returns the form that a file's name promises.
-fn form_of(name: &str) -> Form {
-    let name = base(name).to_ascii_lowercase();
-    if name.ends_with(".csv") || name.ends_with(".tsv") { Form::Csv } else { Form::Json }
 }

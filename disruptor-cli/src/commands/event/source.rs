@@ -1,0 +1,172 @@
+//! The events in a file or on the standard input, as NDJSON.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
+
+use clap::{Args, ValueEnum};
+use disruptor_decode::{ColumnType, CsvOptions, Decoder, ErrorKind, Events, Format, Options, Syntax};
+
+use crate::failure::Failure;
+
+/// The size at which [`Source::take`] adds no more events.
+const MAX_REQUEST_BYTES: usize = 4 << 20;
+
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// How to split a file into events.
+#[derive(Debug, Args)]
+pub(super) struct Decoding {
+    /// The format of the input [default: from the file's name, or else from its first line]
+    #[arg(long)]
+    format: Option<InputFormat>,
+    /// The separator of a table, such as `;` or `tab` [default: from the header]
+    #[arg(long, value_name = "CHAR")]
+    separator: Option<String>,
+    /// The decimal mark of a table: `point` or `comma` [default: from the numbers]
+    #[arg(long, value_name = "MARK")]
+    decimal: Option<disruptor_decode::DecimalMark>,
+    /// The types of a table's columns, such as `zip:string,price:number` [default: from the first values]
+    #[arg(long, value_name = "COLUMN:TYPE,…")]
+    types: Vec<String>,
+    /// Publish all values of a table as strings
+    #[arg(long)]
+    text: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum InputFormat {
+    Json,
+    Ndjson,
+    Csv,
+}
+
+impl Decoding {
+    fn options(&self, file: Option<&Path>) -> Result<Options, String> {
+        let named = file.and_then(|file| Format::of_file(file.file_name()?.to_str()?));
+        let mut options = Options::new(match (self.format, named) {
+            (Some(InputFormat::Json), _) => Format::Json,
+            (Some(InputFormat::Ndjson), _) => Format::Ndjson,
+            (Some(InputFormat::Csv), _) => Format::Csv,
+            (None, _) if self.separator.is_some() => Format::Csv,
+            (None, named) => named.unwrap_or(Format::Detect),
+        });
+        options.csv = CsvOptions::new(Syntax::Flags);
+        self.separator.iter().try_for_each(|separator| options.csv.set_separator(separator))?;
+        self.decimal.into_iter().for_each(|mark| options.csv.set_decimal(mark));
+        self.types.iter().try_for_each(|list| options.csv.set_types(list))?;
+        if self.text {
+            options.csv.set_type("*", ColumnType::String);
+        }
+        Ok(options)
+    }
+}
+
+/// Decodes on a thread of its own, so that more events arrive during a request.
+pub(super) struct Source {
+    batches: Receiver<Result<Events, Failure>>,
+    /// What has arrived and wasn't taken yet. An error comes last.
+    ready: Option<Result<Events, Failure>>,
+}
+
+impl Source {
+    /// `file` is the name of the input, if it has one.
+    pub(super) fn open(
+        input: impl Read + Send + 'static,
+        file: Option<&Path>,
+        decoding: &Decoding,
+    ) -> Result<Self, Failure> {
+        let decoder = Decoder::new(decoding.options(file).map_err(Failure::usage)?);
+        let (sender, batches) = sync_channel(32);
+        thread::spawn(move || {
+            decode(input, decoder, &sender).or_else(|error| sender.send(Err(error))).is_ok()
+        });
+        Ok(Self { batches, ready: None })
+    }
+
+    /// Waits for an event, and returns those that are there, up to this many. Returns nothing at the end.
+    pub(super) fn take(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
+        self.collect(max_events, false)
+    }
+
+    /// Returns exactly this many events, or fewer before the end or an error.
+    pub(super) fn take_all(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
+        self.collect(max_events, true)
+    }
+
+    fn collect(&mut self, mut wanted: usize, waits: bool) -> Result<Vec<u8>, Failure> {
+        let mut lines = Vec::new();
+        while wanted > 0 && (waits || lines.len() < MAX_REQUEST_BYTES) {
+            let must_wait = waits || lines.is_empty();
+            let receive = || if must_wait { self.batches.recv().ok() } else { self.batches.try_recv().ok() };
+            match self.ready.take().or_else(receive) {
+                None => break,
+                Some(Err(failure)) if lines.is_empty() => return Err(failure),
+                Some(Err(failure)) => {
+                    self.ready = Some(Err(failure));
+                    break;
+                }
+                Some(Ok(mut events)) => {
+                    let count = wanted.min(events.len());
+                    for event in events.iter().take(count) {
+                        lines.extend_from_slice(event);
+                        lines.push(b'\n');
+                    }
+                    wanted -= count;
+                    events.skip(count);
+                    self.ready = (!events.is_empty()).then_some(Ok(events));
+                }
+            }
+        }
+        Ok(lines)
+    }
+}
+
+/// Sends lines as they arrive. A table or an array is held back until its end, so that an error in it
+/// publishes nothing.
+fn decode(
+    input: impl Read + Send,
+    mut decoder: Decoder,
+    sender: &SyncSender<Result<Events, Failure>>,
+) -> Result<(), Failure> {
+    let mut input = disruptor_decode::decompress(input).map_err(unreadable)?.reader;
+    let (mut chunk, mut held, mut has_events) = (vec![0; CHUNK_BYTES], VecDeque::new(), false);
+    loop {
+        let length = match input.read(&mut chunk) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read.map_err(unreadable)?,
+        };
+        if length == 0 {
+            decoder.finish();
+        } else {
+            decoder.push(chunk[..length].to_vec().into());
+        }
+        let error = decoder.by_ref().find_map(|found| found.map(|events| held.push_back(events)).err());
+        has_events |= !held.is_empty();
+        let is_released = decoder.format() == Some(Format::Ndjson) || length == 0 && error.is_none();
+        if is_released && held.drain(..).any(|events| sender.send(Ok(events)).is_err()) {
+            return Ok(());
+        }
+        match (error, decoder.format()) {
+            (Some(error), _) => return Err(invalid(error)),
+            (None, _) if length > 0 => {}
+            (None, Some(Format::Csv)) if !has_events => return Err(Failure::usage("the table has no rows")),
+            (None, format) if !has_events && format != Some(Format::Json) => {
+                return Err(Failure::usage("the input is empty").help("write a line of JSON for each event"));
+            }
+            (None, _) => return Ok(()),
+        }
+    }
+}
+
+fn invalid(error: disruptor_decode::Error) -> Failure {
+    let other_formats = "add `--format csv` for a table, or `--whole` to publish any file as one event";
+    let help = if error.kind == ErrorKind::NotJson { Some(other_formats.to_owned()) } else { error.help };
+    help.into_iter().fold(Failure::usage(error.text), Failure::help)
+}
+
+pub(super) fn unreadable(error: io::Error) -> Failure {
+    Failure::usage(format!("cannot read the events: {error}"))
+}

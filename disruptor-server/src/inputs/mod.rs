@@ -1,0 +1,152 @@
+//! What pipelines read by themselves. Each kind of input implements [`Kind`] in a module of its own.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `tcp`, `stdin`, `file` | the kinds |
+//! | `sources` | what the operator allows |
+//! | `reading` | decodes a text, and publishes its events |
+//! | `feed` | publishes with backpressure, and reports the input's status |
+
+mod feed;
+mod file;
+mod reading;
+mod sources;
+mod stdin;
+mod tcp;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_api::{InputDefinition, InputStatus, Problem};
+use disruptor_engine::Stream;
+use feed::{Feed, Progress};
+pub(crate) use sources::Sources;
+
+use crate::inlet::Inlet;
+
+/// How long an input may delay the end of its pipeline to store its position.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A kind of input, implemented by its definition.
+trait Kind {
+    /// Returns every error in the definition, and everything in it that the operator doesn't allow. Pointers
+    /// are relative to the definition.
+    fn check(&self, sources: &Sources) -> Vec<Problem>;
+
+    /// Returns what runs on the input's thread, until the feed says to stop.
+    fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send>;
+
+    /// Whether the input writes to the pipeline's directory, so that stopping must wait for it.
+    fn stores_position(&self) -> bool;
+}
+
+/// Returns the kind of an input. This is the only match on [`InputDefinition`].
+fn kind(input: &InputDefinition) -> &dyn Kind {
+    // The lint fails when a variant is missing.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    match input {
+        InputDefinition::Tcp(input) => input,
+        InputDefinition::File(input) => input,
+        InputDefinition::Stdin(input) => input,
+        _ => unreachable!("the server has every kind of input that its API has"),
+    }
+}
+
+/// Where an input runs.
+struct Context<'a> {
+    /// The input's name.
+    name: &'a str,
+    /// The pipeline's directory.
+    directory: &'a Path,
+    stream: &'a Stream,
+    is_replicated: bool,
+    sources: &'a Sources,
+}
+
+/// Returns the errors in an input's definition, with pointers relative to it.
+pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> Vec<Problem> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_valid = (1..=100).contains(&name.len()) && name.bytes().all(is_plain);
+    let invalid_name = (!is_valid).then(|| {
+        let text = format!("`{}` can't be an input's name", name.escape_debug());
+        Problem::new(text).at("").help("use 1 to 100 ASCII letters, digits, `-` and `_`")
+    });
+    let within = |problem: Problem| problem.within(&format!("/{}", input.kind()));
+    invalid_name.into_iter().chain(kind(input).check(sources).into_iter().map(within)).collect()
+}
+
+/// All inputs of a pipeline. Each has a thread.
+#[derive(Debug)]
+pub(crate) struct Inputs {
+    directory: PathBuf,
+    definitions: BTreeMap<String, InputDefinition>,
+    is_replicated: bool,
+    sources: Sources,
+    inlet: Inlet,
+    /// In the order of the definitions.
+    running: OnceLock<Vec<Arc<Progress>>>,
+}
+
+impl Inputs {
+    pub(crate) fn new(
+        directory: &Path,
+        definitions: BTreeMap<String, InputDefinition>,
+        is_replicated: bool,
+        sources: Sources,
+        inlet: Inlet,
+    ) -> Self {
+        let directory = directory.to_owned();
+        Self { directory, definitions, is_replicated, sources, inlet, running: OnceLock::new() }
+    }
+
+    /// Starts the inputs, unless they were started before.
+    pub(crate) fn start(&self, stream: &Stream) {
+        let start = |(name, input): (&String, _)| self.start_one(name, input, stream);
+        self.running.get_or_init(|| self.definitions.iter().map(start).collect());
+    }
+
+    fn start_one(&self, name: &str, input: &InputDefinition, stream: &Stream) -> Arc<Progress> {
+        let Self { directory, is_replicated, sources, .. } = self;
+        let progress = Arc::new(Progress::default());
+        let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
+        let context = Context { name, directory, stream, is_replicated: *is_replicated, sources };
+        let (run, ended) = (kind(input).build(&context, feed), Arc::clone(&progress));
+        let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            run();
+            ended.finish();
+        });
+        if let Err(error) = started {
+            progress.fail(format!("cannot start a thread: {error}"));
+            progress.finish();
+        }
+        progress
+    }
+
+    fn running(&self) -> impl Iterator<Item = ((&String, &InputDefinition), &Arc<Progress>)> {
+        self.definitions.iter().zip(self.running.get().into_iter().flatten())
+    }
+
+    /// Stops all inputs. Afterwards, none writes to the pipeline's directory.
+    pub(crate) fn stop(&self) {
+        self.running().for_each(|(_, progress)| progress.stop());
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while self.running().any(|((_, input), it)| kind(input).stores_position() && !it.has_finished())
+            && Instant::now() < deadline
+        {
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    pub(crate) fn status(&self) -> Vec<InputStatus> {
+        self.running().map(|((name, input), progress)| progress.status(name, input.kind())).collect()
+    }
+}
+
+impl Drop for Inputs {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

@@ -1,0 +1,119 @@
+//! Decodes a text, and publishes its events.
+
+use disruptor_api::{self as api, Form, Problem};
+use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Format, Options};
+
+use super::feed::{Feed, Outcome, Stop};
+
+/// How much is read at a time.
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
+
+/// Returns the decoder's options for what an input's definition says, and for the name of its file.
+#[deny(clippy::wildcard_enum_match_arm)]
+pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Options {
+    let named = Format::of_file(file);
+    let is_table = *csv != api::CsvOptions::default();
+    let mut options = Options::new(match form {
+        Some(Form::Text) => Format::Text,
+        Some(Form::Csv) => Format::Csv,
+        None | Some(Form::Json) if is_table => Format::Csv,
+        Some(Form::Json) => named.filter(|it| *it != Format::Csv).unwrap_or(Format::JsonOrNdjson),
+        None => named.unwrap_or(Format::JsonOrNdjson),
+        Some(_) => unreachable!("the server has every format that its API has"),
+    });
+    if let Some(separator) = &csv.separator {
+        options.csv.set_separator(separator).expect("`check` has accepted it");
+    }
+    if let Some(mark) = csv.decimal {
+        options.csv.set_decimal(match mark {
+            api::DecimalMark::Point => DecimalMark::Point,
+            api::DecimalMark::Comma => DecimalMark::Comma,
+            _ => unreachable!("the server has every mark that its API has"),
+        });
+    }
+    for (column, kind) in &csv.types {
+        let kind = match kind {
+            api::ColumnType::String => ColumnType::String,
+            api::ColumnType::Number => ColumnType::Number,
+            api::ColumnType::Boolean => ColumnType::Boolean,
+            _ => unreachable!("the server has every type that its API has"),
+        };
+        options.csv.set_type(column, kind);
+    }
+    options
+}
+
+/// Returns the error in an input's options for tables.
+pub(super) fn check(csv: &api::CsvOptions) -> Option<Problem> {
+    let cause = disruptor_decode::CsvOptions::default().set_separator(csv.separator.as_ref()?).err()?;
+    Some(Problem::new(cause).at("/csv/separator"))
+}
+
+/// Tells how an input reads what isn't JSON.
+pub(super) fn with_formats(error: Error) -> Error {
+    if error.kind != ErrorKind::NotJson {
+        return error;
+    }
+    error.help("an event is a JSON value; set `form: csv` for a table, or `form: text` for any lines")
+}
+
+/// A text that is being read. Feed its decoder, then call [`publish`](Self::publish).
+#[derive(Debug)]
+pub(super) struct Reading {
+    /// What errors call the text.
+    pub(super) name: String,
+    pub(super) decoder: Decoder,
+    skips_errors: bool,
+    /// The prefix of the events' ids. Without it, they have none.
+    pub(super) id: Option<String>,
+    /// The number of events that are dealt with.
+    pub(super) events: u64,
+    /// Events before this one were published in an earlier reading, and are left out.
+    pub(super) published: u64,
+}
+
+impl Reading {
+    pub(super) fn new(name: String, decoder: Decoder, skips_errors: bool) -> Self {
+        Self { name, decoder, skips_errors, id: None, events: 0, published: 0 }
+    }
+
+    /// Publishes the events that are complete.
+    pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
+        while let Some(found) = self.decoder.next() {
+            let mut events = match found {
+                Ok(events) => events,
+                // An earlier reading has dealt with it.
+                Err(error) if !error.is_fatal && self.events < self.published => continue,
+                Err(error) => {
+                    self.fail(error.is_fatal, with_formats(error).to_string(), feed)?;
+                    continue;
+                }
+            };
+            let known = self.published.saturating_sub(self.events).min(events.len() as u64);
+            events.skip(known as usize);
+            self.events += known;
+            let id = self.id.as_deref().map(|id| (id, self.events));
+            for outcome in feed.publish(&events, id, self.skips_errors)? {
+                self.events += match outcome {
+                    Outcome::Published { events, .. } => events as u64,
+                    Outcome::Refused(reason) => {
+                        self.fail(false, format!("event {}: {reason}", self.events + 1), feed)?;
+                        1
+                    }
+                };
+                self.published = self.events;
+            }
+        }
+        Ok(())
+    }
+
+    /// Skips an error if that is allowed and possible.
+    fn fail(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
+        let reason = format!("{}: {reason}", self.name);
+        if is_fatal || !self.skips_errors {
+            return Err(Stop::Error(reason));
+        }
+        feed.progress.skip(reason);
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! What the operator allows inputs to use.
+
+use std::net::SocketAddr;
+use std::path::{Component, Path, PathBuf};
+
+use disruptor_api::Problem;
+
+/// What inputs may use.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sources {
+    directories: Vec<PathBuf>,
+    addresses: Vec<SocketAddr>,
+    /// True under `disruptor run`, where the allowlists don't apply and inputs end with their files.
+    pub(crate) is_local: bool,
+}
+
+impl Sources {
+    pub(crate) fn new(directories: &[PathBuf], addresses: &[String]) -> Result<Self, Vec<Problem>> {
+        let (mut found, mut problems) = (Vec::new(), Vec::new());
+        for (index, text) in addresses.iter().enumerate() {
+            match text.parse() {
+                Ok(address) => found.push(address),
+                Err(_) => {
+                    let problem =
+                        Problem::new(format!("`{}` is not an address with a port", text.escape_debug()));
+                    let help = "write it as in `0.0.0.0:9400` or `[::]:9400`";
+                    problems.push(problem.at(format!("/listen/{index}")).help(help));
+                }
+            }
+        }
+        if !problems.is_empty() {
+            return Err(problems);
+        }
+        Ok(Self { directories: directories.to_vec(), addresses: found, is_local: false })
+    }
+
+    /// Returns the same for `disruptor run`.
+    pub(crate) fn local(self) -> Self {
+        Self { is_local: true, ..self }
+    }
+
+    pub(super) fn may_read(&self, path: &Path) -> bool {
+        let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
+        // Links could lead out of an allowed directory, so the real path of what exists counts.
+        let existing = path.ancestors().skip(1).find_map(|part| part.canonicalize().ok());
+        let is_below = |allowed: &PathBuf| {
+            let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
+            let is_real = existing.as_ref().is_some_and(|it| it.starts_with(&real) || real.starts_with(it));
+            path.starts_with(allowed) && is_real
+        };
+        self.is_local || is_plain && self.directories.iter().any(is_below)
+    }
+
+    /// Whether inputs may read a file, to which links may have led.
+    pub(super) fn may_read_real(&self, path: &Path) -> bool {
+        let is_below = |allowed: &PathBuf| {
+            path.starts_with(allowed) || allowed.canonicalize().is_ok_and(|allowed| path.starts_with(allowed))
+        };
+        self.is_local || self.directories.iter().any(is_below)
+    }
+
+    /// Whether inputs may listen on an address.
+    pub(super) fn may_listen(&self, address: SocketAddr) -> bool {
+        self.is_local || address.ip().is_loopback() || self.addresses.contains(&address)
+    }
+}

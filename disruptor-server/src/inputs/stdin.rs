@@ -1,0 +1,51 @@
+//! Reads the standard input.
+
+use std::io::{self, ErrorKind, Read};
+
+use bytes::Bytes;
+use disruptor_api::{Problem, StdinInput};
+use disruptor_decode::Decoder;
+
+use super::feed::{Feed, Stop};
+use super::reading::{self, CHUNK_BYTES, Reading};
+use super::{Context, Kind, Sources};
+
+const NAME: &str = "standard input";
+
+impl Kind for StdinInput {
+    fn check(&self, sources: &Sources) -> Vec<Problem> {
+        let help = "use `disruptor run`, or publish with `disruptor event publish`";
+        let on_server = Problem::new("a server has no standard input").at("").help(help);
+        (!sources.is_local).then_some(on_server).into_iter().chain(reading::check(&self.csv)).collect()
+    }
+
+    fn build(&self, _: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {
+        let decoder = Decoder::new(reading::options(Some(self.form), &self.csv, ""));
+        let reading = Reading::new(NAME.to_owned(), decoder, self.skip_mistakes);
+        Box::new(move || match read(reading, &mut feed) {
+            Ok(()) | Err(Stop::Asked) => feed.progress.end(),
+            Err(Stop::Error(error)) => feed.progress.fail(error),
+        })
+    }
+
+    fn stores_position(&self) -> bool {
+        false
+    }
+}
+
+fn read(mut reading: Reading, feed: &mut Feed) -> Result<(), Stop> {
+    let failed = |error: io::Error| Stop::Error(format!("{NAME}: {error}"));
+    let mut input = disruptor_decode::decompress(io::stdin()).map_err(failed)?.reader;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        match input.read(&mut chunk) {
+            Ok(0) => break,
+            Ok(length) => reading.decoder.push(Bytes::copy_from_slice(&chunk[..length])),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(failed(error)),
+        }
+        reading.publish(feed)?;
+    }
+    reading.decoder.finish();
+    reading.publish(feed)
+}

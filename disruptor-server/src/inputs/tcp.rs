@@ -1,0 +1,222 @@
+//! Takes a line for each event from everybody who connects.
+
+use std::fmt;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use disruptor_api::{Code, Problem, TcpInput};
+use disruptor_decode::Decoder;
+use disruptor_engine::Sequence;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde_json::json;
+use socket2::{SockRef, TcpKeepalive};
+
+use super::feed::{Feed, Outcome, Stop};
+use super::{Context, Kind, Sources, reading};
+
+/// Lower than for files, because the server may have many connections.
+const MAX_EVENT_BYTES: usize = 1 << 20;
+
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// How often blocked threads check whether the input should stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a read returns if nothing has arrived.
+const TIMEOUTS: [ErrorKind; 3] = [ErrorKind::WouldBlock, ErrorKind::TimedOut, ErrorKind::Interrupted];
+
+/// How long a client may take to read its responses.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The idle time before the first keepalive probe.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+impl Kind for TcpInput {
+    fn check(&self, sources: &Sources) -> Vec<Problem> {
+        let connections = (!(1..=10_000).contains(&self.connections)).then(|| {
+            let text = format!("an input can't have {} connections", self.connections);
+            Problem::new(text).at("/connections").help("choose 1 to 10000")
+        });
+        [address(self, sources).err(), connections, reading::check(&self.csv)].into_iter().flatten().collect()
+    }
+
+    fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
+        let (input, address) = (self.clone(), address(self, context.sources));
+        Box::new(move || run(&input, address, &feed))
+    }
+
+    fn stores_position(&self) -> bool {
+        false
+    }
+}
+
+/// Returns the input's address, if it may listen there.
+fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
+    let problem = |reason: &str| {
+        Problem::new(format!("cannot listen on `{}`: {reason}", input.bind.escape_debug())).at("/bind")
+    };
+    // Other names would need a DNS lookup, whose result can change.
+    let bind = input.bind.replace("localhost:", "127.0.0.1:");
+    let address = bind
+        .parse()
+        .map_err(|_| problem("it isn't an address with a port").help("write it as in `127.0.0.1:9400`"))?;
+    if sources.may_listen(address) {
+        return Ok(address);
+    }
+    let help = format!(
+        "listen on 127.0.0.1, or let the operator add `{address}` to `allow.listen` in the server's \
+         configuration"
+    );
+    Err(problem("other machines can reach it").help(help).code(Code::NotAllowed))
+}
+
+fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
+    let progress = &feed.progress;
+    let listener = loop {
+        let bound = match &address {
+            Ok(address) => TcpListener::bind(address).map_err(|error| error.to_string()),
+            Err(problem) => Err(problem.text.clone()),
+        };
+        match bound {
+            Ok(listener) => break listener,
+            Err(error) => {
+                progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
+            }
+        }
+        if progress.sleep(5 * POLL_INTERVAL) {
+            return progress.end();
+        }
+    };
+    progress.resume();
+    if let Ok(address) = listener.local_addr() {
+        progress.listens(address.to_string());
+    }
+    // Each connection has a clone of this.
+    let connections = Arc::new(());
+    while !progress.is_stopped() {
+        if !is_ready(&listener) {
+            continue;
+        }
+        let (stream, _) = match listener.accept() {
+            Ok(connected) => connected,
+            Err(error) => {
+                // Perhaps there are too many open files.
+                progress.warn(format!("cannot accept a connection: {error}"));
+                progress.sleep(POLL_INTERVAL);
+                continue;
+            }
+        };
+        if Arc::strong_count(&connections) > input.connections as usize {
+            let text = format!(
+                "there are {} connections already: close one, or raise `connections`",
+                input.connections
+            );
+            turn_away(stream, input, &text);
+            progress.warn(text);
+            continue;
+        }
+        let (input, feed, connection) = (input.clone(), feed.clone(), Arc::clone(&connections));
+        let served = thread::Builder::new().name("tcp-input".to_owned()).spawn(move || {
+            let progress = feed.progress.clone();
+            if let Err(reason) = serve(stream, &input, feed) {
+                progress.skip(reason);
+            }
+            drop(connection);
+        });
+        if let Err(error) = served {
+            progress.warn(format!("cannot start a thread for a connection: {error}"));
+        }
+    }
+    progress.end();
+}
+
+/// Waits for a connection, for a moment.
+fn is_ready(listener: &TcpListener) -> bool {
+    let limit = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.subsec_nanos().into() };
+    poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
+}
+
+/// Tells a client why it isn't served, if it wants answers.
+fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
+    if input.answers {
+        // It may be gone, and nobody else needs to know.
+        let _ = stream.set_write_timeout(Some(POLL_INTERVAL));
+        let _ = stream.write_all(format!("{}\n", json!({"detail": text})).as_bytes());
+    }
+}
+
+/// Publishes the events of a connection until its end. Returns what is wrong with it.
+fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), String> {
+    let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
+    let lost = |error: io::Error| format!("{client}: the connection broke off: {error}");
+    let alive = TcpKeepalive::new().with_time(KEEPALIVE);
+    SockRef::from(&stream).set_tcp_keepalive(&alive).map_err(lost)?;
+    stream.set_nodelay(true).map_err(lost)?;
+    stream.set_read_timeout(Some(POLL_INTERVAL)).map_err(lost)?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT)).map_err(lost)?;
+    let mut options = reading::options(Some(input.form), &input.csv, "");
+    options.max_event_bytes = MAX_EVENT_BYTES;
+    let (mut decoder, mut chunk) = (Decoder::new(options), vec![0; CHUNK_BYTES]);
+    while !feed.progress.is_stopped() {
+        let length = match stream.read(&mut chunk) {
+            Ok(length) => length,
+            Err(error) if TIMEOUTS.contains(&error.kind()) => continue,
+            Err(error) => return Err(lost(error)),
+        };
+        if length == 0 {
+            decoder.finish();
+        } else {
+            decoder.push(Bytes::copy_from_slice(&chunk[..length]));
+        }
+        let mut responses = Vec::new();
+        let result = publish(&mut decoder, &mut feed, input.answers.then_some(&mut responses));
+        stream.write_all(&responses).map_err(lost)?;
+        match result {
+            Ok(()) if length > 0 => {}
+            Ok(()) | Err(Stop::Asked) => break,
+            Err(Stop::Error(reason)) => return Err(format!("{client}: {reason}")),
+        }
+    }
+    Ok(())
+}
+
+/// Publishes the events that are complete, and responds to each. Without responses, an error closes the
+/// connection, so that the client notices.
+fn publish(decoder: &mut Decoder, feed: &mut Feed, mut responses: Option<&mut Vec<u8>>) -> Result<(), Stop> {
+    let responds = responses.is_some();
+    let mut respond = |line: fmt::Arguments<'_>| {
+        if let Some(responses) = &mut responses {
+            writeln!(responses, "{line}").expect("a vector takes any line");
+        }
+    };
+    for found in decoder {
+        let events = match found.map_err(reading::with_formats) {
+            Ok(events) => events,
+            Err(error) => {
+                respond(format_args!("{}", json!({"detail": error.text, "help": error.help})));
+                if error.is_fatal || !responds {
+                    return Err(Stop::Error(error.to_string()));
+                }
+                continue;
+            }
+        };
+        for outcome in feed.publish(&events, None, responds)? {
+            match outcome {
+                Outcome::Published { events, last } => {
+                    for sequence in last + 1 - events as Sequence..=last {
+                        respond(format_args!("{{\"sequence\":{sequence}}}"));
+                    }
+                }
+                Outcome::Refused(reason) if responds => {
+                    respond(format_args!("{}", json!({"detail": reason})))
+                }
+                Outcome::Refused(reason) => return Err(Stop::Error(reason)),
+            }
+        }
+    }
+    Ok(())
+}
