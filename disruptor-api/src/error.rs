@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: treat
 /// one that you don't know by the HTTP status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+// OpenAPI describes a code as a string, because generated clients reject values that an enum lacks.
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Code {
@@ -134,9 +134,9 @@ pub struct Refusal {
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required, example = 404))]
     pub status: u16,
-    /// The kind of the error.
+    /// The kind of the error, for programs. `docs/server.md` lists the codes; newer servers may have more.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required))]
+    #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]
     pub code: Code,
     /// The reason phrase of the status.
     #[serde(default)]
@@ -156,6 +156,9 @@ pub struct Refusal {
     /// The number of events of this request that were stored before the error. Don't send them again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<u64>,
+    /// The names that exist, if the request names something that doesn't and they are few.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub known: Vec<String>,
     /// All errors of a definition, with their locations.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
@@ -170,9 +173,9 @@ pub struct Refusal {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Problem {
-    /// The kind of the error.
+    /// The kind of the error, for programs. `docs/server.md` lists the codes; newer servers may have more.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required))]
+    #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]
     pub code: Code,
     /// What is wrong.
     #[serde(default)]

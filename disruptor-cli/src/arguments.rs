@@ -3,31 +3,9 @@
 use std::path::PathBuf;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser};
+use clap::{ArgMatches, Args};
 
-use crate::commands::Command;
-use crate::examples;
 use crate::output::Format;
-
-/// Durable, ordered event streams that you can curl
-#[derive(Debug, Parser)]
-#[command(
-    name = "disruptor",
-    version,
-    after_help = "Examples:
-  disruptor serve orders                           serve a durable stream `orders` on this machine
-  disruptor event publish orders '{\"quantity\": 5}'
-  disruptor event read orders --follow             print events as they come
-
-Exit codes: 0 done, 1 failed, 2 wrong arguments or files, 3 no server can be reached,
-4 the token is missing or doesn't allow this, 5 no such pipeline"
-)]
-pub(crate) struct Arguments {
-    #[command(subcommand)]
-    pub(crate) command: Command,
-    #[command(flatten)]
-    pub(crate) shared: Shared,
-}
 
 /// Options for every command that talks to a server.
 #[derive(Clone, Debug, Default, Args)]
@@ -53,21 +31,6 @@ pub(crate) struct Shared {
     typed: Vec<&'static str>,
 }
 
-impl Arguments {
-    /// Returns the command line, with examples in the help of every command.
-    pub(crate) fn with_examples() -> clap::Command {
-        examples::add(Self::command(), "")
-    }
-
-    /// Reads the arguments of this process. Ends it if they are wrong, or ask for help.
-    pub(crate) fn read() -> Self {
-        let matches = Self::with_examples().get_matches();
-        let mut arguments = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-        arguments.shared.note_origins(&matches);
-        arguments
-    }
-}
-
 impl Shared {
     /// Remembers which options were typed.
     pub(crate) fn note_origins(&mut self, matches: &ArgMatches) {
@@ -85,7 +48,7 @@ impl Shared {
 mod tests {
     use clap::Command;
 
-    use super::*;
+    use crate::commands::Arguments;
 
     /// Appends the help of a command and of those below it.
     fn help(command: &mut Command, name: &str, all: &mut String) {

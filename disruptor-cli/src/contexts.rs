@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::Shared;
@@ -89,13 +90,10 @@ impl Contexts {
         let write = || {
             let folder = path.parent().unwrap_or(Path::new("."));
             fs::create_dir_all(folder)?;
-            // Temporary files have the mode 0600.
-            let mut file = tempfile::NamedTempFile::new_in(folder)?;
-            file.write_all(serde_json::to_string_pretty(self)?.as_bytes())?;
-            file.persist(path).map_err(|error| error.error)
+            files::replace_with_mode(path, &serde_json::to_vec_pretty(self)?, 0o600)
         };
         let failed = |error| Failure::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
-        write().map(drop).map_err(failed)
+        write().map_err(failed)
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
@@ -166,7 +164,7 @@ mod tests {
     use clap::{CommandFactory, FromArgMatches};
 
     use super::*;
-    use crate::arguments::Arguments;
+    use crate::commands::Arguments;
 
     fn stored() -> Contexts {
         let prod = Context { url: "https://prod".to_owned(), token: Some("secret".to_owned()), ca: None };

@@ -4,10 +4,8 @@ use std::io;
 use std::process::ExitCode;
 
 use anstyle::{AnsiColor, Style};
-use disruptor_client::Error;
-use disruptor_engine::config::{ConfigError, Document, Problem};
-
-use crate::output::count;
+use disruptor_client::{ConnectionFault, Error, Problem, Refusal, api};
+use disruptor_engine::config::{ConfigError, Document};
 
 /// The exit codes. `docs/command-line.md` lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,25 +48,14 @@ impl Failure {
         Self::new(Code::Usage, text)
     }
 
-    /// Sets the remedy.
+    /// Sets the hint.
     pub(crate) fn help(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
     }
 
-    /// Adds the mistakes in a definition. Each has its own remedy.
-    pub(crate) fn problems(self, problems: Vec<Problem>) -> Self {
-        Self { problems, help: None, ..self }
-    }
-
-    /// Changes each mistake in a definition.
-    pub(crate) fn map_problems(mut self, change: impl Fn(Problem) -> Problem) -> Self {
-        self.problems = self.problems.into_iter().map(change).collect();
-        self
-    }
-
-    /// Adds the places in the file to the mistakes: `orders.toml:3:1: …`.
-    pub(crate) fn in_document(mut self, document: &Document) -> Self {
-        self.problems = document.locate_all(self.problems).problems;
+    /// Locates the errors of a definition in its file, where it is at this JSON pointer: `orders.toml:3:1: …`.
+    pub(crate) fn in_document(mut self, document: &Document, pointer: &str) -> Self {
+        self.problems = document.place_all(self.problems.into_iter().map(|it| it.within(pointer)).collect());
         self
     }
 
@@ -86,7 +73,7 @@ impl Failure {
             anstream::eprintln!("{error}error:{error:#} {}", self.text);
         }
         if self.stored > 0 {
-            let events = count(self.stored, "event");
+            let events = format!("{} event{}", self.stored, if self.stored == 1 { "" } else { "s" });
             anstream::eprintln!("note: {events} before this went through: don't send them again");
         }
         if let Some(text) = &self.help {
@@ -104,61 +91,72 @@ impl From<io::Error> for Failure {
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Self {
-        Self::usage(error.to_string()).problems(error.problems)
+        let failure = Self::usage(error.to_string());
+        Self { problems: error.problems.into_iter().map(Problem::from).collect(), ..failure }
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let code = match &error {
-            Error::Settings { .. } | Error::Data { .. } => Code::Usage,
-            Error::Unreachable { .. } => Code::Unavailable,
-            Error::Refused(refusal) => match refusal.status {
-                400 | 409 | 413 | 415 | 422 => Code::Usage,
-                401 | 403 => Code::Denied,
-                404 => Code::Missing,
-                429 | 502..=504 => Code::Unavailable,
-                _ => Code::Failed,
-            },
+        let code = match (&error, error.status()) {
+            _ if error.is_temporary() => Code::Unavailable,
+            (Error::Settings { .. } | Error::Data { .. }, _)
+            | (_, Some(400 | 409 | 412 | 413 | 415 | 422)) => Code::Usage,
+            (_, Some(401 | 403)) => Code::Denied,
+            (_, Some(404)) => Code::Missing,
             _ => Code::Failed,
         };
         let mut failure = Self { stored: error.stored(), ..Self::new(code, error.text()) };
-        if let Error::Refused(refusal) = &error {
-            let problem = |it: &disruptor_client::Problem| {
-                let (line, column, pointer) = (it.line, it.column, it.pointer.clone());
-                Problem { help: it.help.clone(), line, column, pointer, ..Problem::new(it.text.clone()) }
-            };
-            failure.problems = refusal.problems.iter().map(problem).collect();
-        }
-        if failure.problems.is_empty() {
-            failure.help = if code == Code::Denied {
-                Some(
-                    "`disruptor login` stores a token that allows this; or pass it with DISRUPTOR_TOKEN"
-                        .to_owned(),
-                )
-            } else {
-                error.help().map(in_commands)
-            };
+        match error {
+            // Each problem has its own hint.
+            Error::Refused(refusal) if !refusal.problems.is_empty() => failure.problems = refusal.problems,
+            error => failure.help = hint(&error).or_else(|| error.help().map(str::to_owned)),
         }
         failure
     }
 }
 
-/// The server and the library name requests and settings, and here commands and options make them.
-fn in_commands(help: &str) -> String {
-    let names = [
-        ("POST /api/v1/disruptor", "`disruptor pipeline create NAME`"),
-        ("GET /api/v1/disruptor", "`disruptor pipeline list`"),
-        ("send other data as application/octet-stream", "send other data with `--whole`"),
-        ("or check the address", "or name another one with `--url` or `disruptor context use`"),
-        ("name the file of its authority", "name the file of its authority with `--ca FILE`"),
-        ("continue with ?from=", "continue with `--from` "),
-    ];
-    // The request is the end of this help.
-    if let Some((start, _)) = help.split_once("change it with PUT") {
-        return format!("{start}change it with `disruptor pipeline apply FILE`");
-    }
-    names.into_iter().fold(help.to_owned(), |help, (from, to)| help.replace(from, to))
+/// Returns a hint that names commands and options, for errors whose own hint names routes or methods.
+fn hint(error: &Error) -> Option<String> {
+    let Error::Refused(refusal) = error else {
+        return Some(match error.connection_fault()? {
+            ConnectionFault::Certificate => "for a private certificate, name the file of its authority with `--ca FILE`",
+            ConnectionFault::Network => {
+                "start a server with `disruptor serve`, or name another one with `--url` or `disruptor context use`"
+            }
+            _ => return None,
+        }.to_owned());
+    };
+    let Refusal { code, known, first, .. } = &**refusal;
+    Some(match code {
+        api::Code::Unauthorized | api::Code::Forbidden => {
+            "`disruptor login` stores a token that allows this; or pass it with DISRUPTOR_TOKEN".to_owned()
+        }
+        api::Code::PipelineNotFound if known.is_empty() => {
+            "create it with `disruptor pipeline create NAME`".to_owned()
+        }
+        api::Code::PipelineNotFound => {
+            format!(
+                "create it with `disruptor pipeline create NAME`, or choose from `{}`",
+                known.join("`, `")
+            )
+        }
+        api::Code::PipelineExists => {
+            "choose another name, or change it with `disruptor pipeline apply FILE`".to_owned()
+        }
+        api::Code::RouteNotFound => {
+            "check the URL; if it is right, the server is older than this command".to_owned()
+        }
+        api::Code::NotReplicated => "`disruptor cluster lag` lists the replicated pipelines".to_owned(),
+        api::Code::NotJson => "an event is a JSON value; send other data with `--whole`".to_owned(),
+        api::Code::UnsupportedMediaType => {
+            "save the text as UTF-8, or send other data with `--whole`".to_owned()
+        }
+        api::Code::EventsRemoved => {
+            format!("continue with `--from {}`, the first event that is left", (*first)?)
+        }
+        _ => return None,
+    })
 }
 
 impl std::fmt::Display for Failure {

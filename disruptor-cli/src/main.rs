@@ -7,7 +7,7 @@
 //! | `client` | the connection to the server that the options name |
 //! | `contexts` | the servers that the user has stored, with their tokens |
 //! | `examples` | what the help shows to type |
-//! | `failure` | errors with a remedy, and the exit codes |
+//! | `failure` | errors with a hint, and the exit codes |
 //! | `output` | tables, JSON, YAML and questions |
 
 #![forbid(unsafe_code)]
@@ -22,7 +22,7 @@ mod output;
 
 use std::process::ExitCode;
 
-use arguments::Arguments;
+use commands::Arguments;
 
 fn main() -> ExitCode {
     match commands::run(Arguments::read()) {

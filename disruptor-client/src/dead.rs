@@ -1,47 +1,59 @@
 //! The events that stages gave up on.
 
 use std::collections::VecDeque;
-use std::time::SystemTime;
 
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use disruptor_api::{DeadLetter, Published};
+use serde::Serialize;
 
-use crate::http::{Call, query};
-use crate::{Error, Event, Pipeline};
+use crate::error::Error;
+use crate::http::Call;
+use crate::pipeline::Pipeline;
 
-/// An event that a stage gave up on.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct DeadLetter {
-    /// Its number among the dead letters.
-    pub number: u64,
-    /// The stage that gave up.
-    pub stage: String,
-    /// Why it gave up.
-    pub reason: String,
-    /// When it gave up.
-    #[serde(with = "crate::read::time")]
-    pub time: SystemTime,
-    /// The event, with its data as it was published.
-    pub event: Event<Box<RawValue>>,
+impl Pipeline {
+    /// Returns the events that stages gave up on.
+    pub fn dead_letters(&self) -> DeadLetters {
+        let (pipeline, ready) = (self.clone(), VecDeque::new());
+        DeadLetters { pipeline, from: 0, stage: None, with_done: false, ready, has_ended: false }
+    }
+
+    /// Publishes a dead letter's event again. However often you call this, it is published once.
+    pub fn resend(&self, number: u64) -> Result<Published, Error> {
+        self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number))
+    }
+
+    /// Does what [`resend`](Self::resend) does, with other data.
+    pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published, Error> {
+        let data = serde_json::to_vec(data).map_err(Error::data)?;
+        let call = self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number);
+        self.client.http.json(&call.body("application/json", &data))
+    }
+
+    /// Marks a dead letter as done. It can still be resent.
+    pub fn dismiss(&self, number: u64) -> Result<(), Error> {
+        self.client
+            .http
+            .fetch(&self.letter("DELETE /api/v1/disruptor/{pipeline}/dead/{number}", number))
+            .map(drop)
+    }
+
+    fn letter<'a>(&self, route: &'static str, number: u64) -> Call<'a> {
+        Call::new(route, &[&self.name, &number.to_string()]).repeatable()
+    }
 }
 
-/// The dead letters of a pipeline that nobody has published again or dismissed, in the order of their
+/// The dead letters of a pipeline that nobody has resent or dismissed, in the order of their
 /// numbers.
 #[derive(Debug)]
 pub struct DeadLetters {
     pipeline: Pipeline,
     from: u64,
     stage: Option<String>,
+    with_done: bool,
     ready: VecDeque<DeadLetter>,
     has_ended: bool,
 }
 
 impl DeadLetters {
-    pub(crate) fn new(pipeline: Pipeline) -> Self {
-        Self { pipeline, from: 0, stage: None, ready: VecDeque::new(), has_ended: false }
-    }
-
     /// Begins with this number.
     #[must_use]
     pub fn from(self, number: u64) -> Self {
@@ -54,11 +66,20 @@ impl DeadLetters {
         Self { stage: Some(stage.into()), ..self }
     }
 
+    /// Also returns those that were resent or dismissed.
+    #[must_use]
+    pub fn with_done(self) -> Self {
+        Self { with_done: true, ..self }
+    }
+
     fn fetch(&mut self) -> Result<(), Error> {
-        let parameters = [("from", Some(self.from.to_string())), ("stage", self.stage.clone())];
-        let path = self.pipeline.path(&format!("/dead{}", query(&parameters)));
+        let call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/dead").query(&[
+            ("from", Some(self.from.to_string())),
+            ("stage", self.stage.clone()),
+            ("done", self.with_done.then(|| "true".to_owned())),
+        ]);
         let http = &self.pipeline.client.http;
-        let lines = http.fetch(&Call::new("GET", &path))?;
+        let lines = http.fetch(&call)?;
         self.ready = lines.lines().map(|line| http.parse(line.as_bytes())).collect::<Result<_, _>>()?;
         match self.ready.back() {
             Some(last) => self.from = last.number + 1,

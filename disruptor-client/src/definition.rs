@@ -1,9 +1,10 @@
 //! The definition of a pipeline.
 
-use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::Serialize;
-use serde_json::{Value, json};
+use disruptor_api::{self as api, with_secrets};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 /// The definition of a pipeline. A name is enough for a durable stream.
 ///
@@ -16,34 +17,33 @@ use serde_json::{Value, json};
 ///     .stage("archive", Stage::file())
 ///     .flow("< journal -> check -> archive >");
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+///
+/// The server checks the values. To have the compiler check them, convert an [`api::Definition`] with `into`.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
 #[must_use = "`Client::create` makes a pipeline from this"]
-pub struct Definition {
-    name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    flow: Option<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    stages: BTreeMap<String, Stage>,
-    #[serde(flatten)]
-    settings: BTreeMap<&'static str, Value>,
-}
+pub struct Definition(Map<String, Value>);
 
 impl Definition {
     /// Begins the definition of a pipeline with this name: 1 to 100 ASCII letters, digits, `-` and `_`.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), ..Self::default() }
+        Self::default().set("name", name.into())
     }
 
     /// Sets the order of the stages, such as `< journal -> check -> archive >`. With a single stage it can be
     /// left out.
     pub fn flow(self, flow: impl Into<String>) -> Self {
-        Self { flow: Some(flow.into()), ..self }
+        self.set("flow", flow.into())
     }
 
-    /// Adds a stage.
-    pub fn stage(mut self, name: impl Into<String>, stage: Stage) -> Self {
-        self.stages.insert(name.into(), stage);
-        self
+    /// Adds a stage: a [`Stage`], or an [`api::StageDefinition`].
+    pub fn stage(self, name: impl Into<String>, stage: impl Into<Stage>) -> Self {
+        self.add("stages", name.into(), stage.into().0)
+    }
+
+    /// Adds an input.
+    pub fn input(self, name: impl Into<String>, input: api::InputDefinition) -> Self {
+        self.add("inputs", name.into(), to_json(&input))
     }
 
     /// Sets the number of events that can wait for the disk, a power of two.
@@ -76,16 +76,53 @@ impl Definition {
         self.set("consistency", consistency.into())
     }
 
-    fn set(mut self, key: &'static str, value: impl Into<Value>) -> Self {
-        self.settings.insert(key, value.into());
+    fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.0.insert(key.to_owned(), value.into());
         self
+    }
+
+    fn add(mut self, key: &str, name: String, value: Value) -> Self {
+        let mut entries = self.0.remove(key).filter(Value::is_object).unwrap_or_default();
+        entries[name] = value;
+        self.set(key, entries)
     }
 }
 
-/// What a stage does. `docs/server-stages.md` describes all kinds.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+impl From<api::Definition> for Definition {
+    fn from(definition: api::Definition) -> Self {
+        serde_json::from_value(to_json(&definition)).expect("a struct is an object")
+    }
+}
+
+/// Leaves out the stages, which may have secrets.
+impl fmt::Debug for Definition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.0.iter().filter(|(key, _)| *key != "stages")).finish_non_exhaustive()
+    }
+}
+
+fn to_json(value: &impl Serialize) -> Value {
+    with_secrets(value).expect("definitions have only strings as keys")
+}
+
+/// What a stage does. `docs/server-stages.md` describes all kinds, and [`api::StageDefinition`] has their
+/// options as types.
+#[derive(Clone, PartialEq, Serialize)]
 #[serde(transparent)]
 pub struct Stage(Value);
+
+impl From<api::StageDefinition> for Stage {
+    fn from(stage: api::StageDefinition) -> Self {
+        Self(to_json(&stage))
+    }
+}
+
+/// Leaves out the options, which may have secrets.
+impl fmt::Debug for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.as_object().into_iter().flat_map(Map::keys)).finish()
+    }
+}
 
 impl Stage {
     /// Lets an event pass if this jq filter returns something other than `false` and `null`.
@@ -106,7 +143,7 @@ impl Stage {
         Self::other("file", json!({}))
     }
 
-    /// Sends events to a web address, which the server's operator must have allowed.
+    /// Sends events to a URL, which the server's operator must have allowed.
     #[must_use]
     pub fn http(url: &str) -> Self {
         Self::other("http", json!({ "url": url }))

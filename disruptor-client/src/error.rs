@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use disruptor_api::{Code, Refusal};
 
-/// Why a call failed. It prints with its remedy on a second line.
+/// Why a call failed. It prints with its hint on a second line.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -29,7 +29,7 @@ pub enum Error {
     },
     /// The server has refused the request.
     Refused(Box<Refusal>),
-    /// The answer isn't that of `disruptor serve`, or doesn't fit the type that was asked for.
+    /// The response isn't that of `disruptor serve`, or doesn't fit the type that was asked for.
     Answer {
         /// The server's address.
         url: String,
@@ -45,62 +45,53 @@ pub enum Error {
     },
 }
 
-/// Why the server has refused a request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// Why a server is unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Refusal {
-    /// The HTTP status.
-    pub status: u16,
-    /// What went wrong.
-    pub detail: String,
-    /// What to do about it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub help: Option<String>,
-    /// The first sequence that the pipeline still has, if older events were asked for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first: Option<i64>,
-    /// The number of events that are stored nevertheless. Don't send them again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stored: Option<u64>,
-    /// All mistakes of a definition, with their places.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub problems: Vec<Problem>,
-    /// When to try again, if that helps.
-    #[serde(skip)]
-    pub retry_after: Option<Duration>,
-}
-
-/// A mistake in a definition.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Problem {
-    /// What is wrong.
-    pub text: String,
-    /// How to correct it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub help: Option<String>,
-    /// The line, counted from 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub line: Option<u32>,
-    /// The column, counted from 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub column: Option<u32>,
-    /// The place as a JSON pointer, such as `/stages/check/filter`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pointer: Option<String>,
+pub enum ConnectionFault {
+    /// Its certificate isn't trusted.
+    Certificate,
+    /// It doesn't speak HTTP, as when it expects TLS.
+    Protocol,
+    /// The connection was refused, broke, or timed out.
+    Network,
 }
 
 impl Error {
-    /// Returns what is wrong, without the remedy.
+    pub(crate) fn data(error: impl fmt::Display) -> Self {
+        Self::Data { reason: error.to_string(), stored: 0 }
+    }
+
+    /// Returns the server's code for the error, if the server has refused the request. If the server sent no
+    /// code, or one that this version doesn't know, this is the general code of the status.
+    #[must_use]
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            Self::Refused(refusal) => Some(refusal.code),
+            _ => None,
+        }
+    }
+
+    /// Returns why the server is unreachable, if it is.
+    #[must_use]
+    pub fn connection_fault(&self) -> Option<ConnectionFault> {
+        // The released variant has only the message of ureq or rustls.
+        let Self::Unreachable { reason, .. } = self else { return None };
+        Some(match reason {
+            _ if reason.contains("certificate") => ConnectionFault::Certificate,
+            _ if reason.contains("protocol") => ConnectionFault::Protocol,
+            _ => ConnectionFault::Network,
+        })
+    }
+
+    /// Returns what is wrong, without the hint.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
             Self::Settings { text, .. } => text.clone(),
             Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
             Self::Refused(refusal) => refusal.detail.clone(),
-            Self::Answer { url, reason } => format!("{url} gave an answer that isn't right: {reason}"),
+            Self::Answer { url, reason } => format!("{url} sent an invalid response: {reason}"),
             Self::Data { reason, .. } => format!("the event can't be written as JSON: {reason}"),
         }
     }
@@ -110,13 +101,11 @@ impl Error {
     pub fn help(&self) -> Option<&str> {
         match self {
             Self::Settings { help, .. } => Some(help),
-            Self::Unreachable { reason, .. } if reason.contains("certificate") => {
-                Some("for a certificate of your own, name the file of its authority")
-            }
-            Self::Unreachable { reason, .. } if reason.contains("protocol") => {
-                Some("a server with a certificate needs an address with `https://`")
-            }
-            Self::Unreachable { .. } => Some("start a server with `disruptor serve`, or check the address"),
+            Self::Unreachable { .. } => self.connection_fault().map(|fault| match fault {
+                ConnectionFault::Certificate => "for a private certificate, name the file of its authority",
+                ConnectionFault::Protocol => "a server with TLS needs a URL with `https://`",
+                ConnectionFault::Network => "start a server with `disruptor serve`, or check the URL",
+            }),
             Self::Refused(refusal) => refusal.help.as_deref(),
             Self::Answer { .. } => Some("check that this is the address of `disruptor serve`"),
             Self::Data { .. } => None,
@@ -171,7 +160,9 @@ impl Error {
     pub fn is_temporary(&self) -> bool {
         match self {
             Self::Unreachable { .. } => true,
-            Self::Refused(refusal) => matches!(refusal.status, 429 | 502..=504),
+            Self::Refused(refusal) => {
+                matches!((refusal.status, refusal.retry_after), (429 | 502..=504, _) | (409, Some(_)))
+            }
             _ => false,
         }
     }
@@ -204,7 +195,10 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
+    fn from(mut refusal: Refusal) -> Self {
+        if refusal.code == Code::Unknown {
+            refusal.code = Code::of_status(refusal.status);
+        }
         Self::Refused(Box::new(refusal))
     }
 }

@@ -1,13 +1,13 @@
-//! Requests: their repetition, redirects and errors.
+//! Single requests: their redirects and errors.
 
 use std::fmt;
 use std::io::{self, Read};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use disruptor_api::{Refusal, build};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use ureq::http::header::{LOCATION, RETRY_AFTER};
@@ -15,17 +15,13 @@ use ureq::http::{Request, Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body, BodyReader, Proxy, Timeout};
 
-use crate::{Builder, Error, Refusal};
+use crate::error::Error;
 
 /// What addresses contain as it is.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// The time to reach the server.
 const CONNECT: Duration = Duration::from_secs(5);
-
-/// The first pause between two attempts. Each is twice as long as the one before.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The most redirects of a request.
 const REDIRECTS: usize = 5;
@@ -36,16 +32,31 @@ const CONNECTIONS: usize = 256;
 /// Sends requests to a server.
 pub(crate) struct Http {
     agent: Agent,
-    pub(crate) settings: Builder,
+    pub(crate) settings: Settings,
     /// Where the server has sent requests that change something: to the leader of its cluster.
     leader: Mutex<Option<String>>,
+}
+
+/// A function that is called before the client waits for the server.
+type OnWait = Arc<dyn Fn(&Error) + Send + Sync>;
+
+/// What a [`Builder`](crate::Builder) sets.
+#[derive(Clone)]
+pub(crate) struct Settings {
+    pub(crate) url: String,
+    pub(crate) token: Option<String>,
+    pub(crate) ca: Option<PathBuf>,
+    pub(crate) timeout: Duration,
+    pub(crate) retry_for: Duration,
+    pub(crate) makes_keys: bool,
+    pub(crate) on_wait: Option<OnWait>,
 }
 
 /// A request.
 #[derive(Clone, Debug)]
 pub(crate) struct Call<'a> {
     method: &'static str,
-    path: &'a str,
+    path: String,
     pub(crate) headers: Vec<(&'static str, &'a str)>,
     pub(crate) body: &'a [u8],
     /// Whether it has the same effect when it is sent twice.
@@ -55,9 +66,35 @@ pub(crate) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    pub(crate) fn new(method: &'static str, path: &'a str) -> Self {
+    /// Creates a request for a route as `openapi.json` spells it, with a name for each placeholder. A test
+    /// finds the routes in the source, so each must be one literal.
+    pub(crate) fn new(route: &'static str, names: &[&str]) -> Self {
+        let (method, template) = route.split_once(' ').expect("a method and a path");
+        let (mut path, mut names) = (String::new(), names.iter());
+        for segment in template.split('/').skip(1) {
+            path.push('/');
+            if segment.starts_with('{') {
+                path.extend(utf8_percent_encode(names.next().expect("a name"), ESCAPED));
+            } else {
+                path.push_str(segment);
+            }
+        }
+        Self::raw(method, path)
+    }
+
+    pub(crate) fn raw(method: &'static str, path: String) -> Self {
         let is_repeatable = method != "POST";
         Self { method, path, headers: vec![], body: b"", is_repeatable, extra_time: Duration::ZERO }
+    }
+
+    /// Appends the parameters that have a value.
+    pub(crate) fn query(mut self, parameters: &[(&str, Option<String>)]) -> Self {
+        for (name, value) in parameters {
+            let Some(value) = value else { continue };
+            let separator = if self.path.contains('?') { '&' } else { '?' };
+            self.path += &format!("{separator}{name}={}", utf8_percent_encode(value, ESCAPED));
+        }
+        self
     }
 
     pub(crate) fn repeatable(self) -> Self {
@@ -74,7 +111,7 @@ impl<'a> Call<'a> {
 pub(crate) type Answer = Response<Body>;
 
 impl Http {
-    pub(crate) fn new(mut settings: Builder) -> Result<Self, Error> {
+    pub(crate) fn new(mut settings: Settings) -> Result<Self, Error> {
         let url = settings.url.trim_end_matches('/');
         settings.url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
         let wrong = || Error::Settings {
@@ -109,23 +146,6 @@ impl Http {
         Ok(Self { agent: config.build().new_agent(), settings, leader: Mutex::default() })
     }
 
-    /// Repeats something for the time that the settings give it.
-    pub(crate) fn repeat<T>(
-        &self,
-        mut attempt: impl FnMut() -> Result<T, Error>,
-        is_repeatable: bool,
-    ) -> Result<T, Error> {
-        let mut patience = Patience::default();
-        loop {
-            match attempt() {
-                Err(error) if is_repeatable || error.is_without_effect() => {
-                    patience.wait(&self.settings, error)?;
-                }
-                result => return result,
-            }
-        }
-    }
-
     /// Sends a request once.
     pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<Answer, Error> {
         self.check(self.attempt_unchecked(call)?)
@@ -135,7 +155,9 @@ impl Http {
     /// an answer.
     pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<Answer, Error> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = if call.method == "GET" { None } else { leader().clone() };
+        // A request about the cluster is meant for this very server, such as the one to promote.
+        let is_for_leader = call.method != "GET" && !call.path.starts_with("/api/v1/cluster");
+        let known = if is_for_leader { leader().clone() } else { None };
         let was_known = known.is_some();
         let mut url = format!("{}{}", known.as_deref().unwrap_or(&self.settings.url), call.path);
         for _ in 0..=REDIRECTS {
@@ -149,7 +171,7 @@ impl Http {
                 return Ok(answer);
             }
             url = self.redirected(&url, &answer)?;
-            if let Some(base) = url.strip_suffix(call.path).filter(|_| call.method != "GET") {
+            if let Some(base) = url.strip_suffix(&call.path).filter(|_| is_for_leader) {
                 *leader() = Some(base.to_owned());
             }
         }
@@ -209,11 +231,15 @@ impl Http {
         let status = answer.status();
         let retry = answer.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok()?.parse().ok());
         let sent = serde_json::from_str(text).ok().filter(|refusal: &Refusal| refusal.status > 0);
-        let mut refusal = sent.unwrap_or_else(|| Refusal {
-            status: status.as_u16(),
-            detail: format!("{} answered `{status}`, and isn't a `disruptor serve`", self.settings.url),
-            help: Some("check the address".to_owned()),
-            ..Refusal::default()
+        let mut refusal = sent.unwrap_or_else(|| {
+            build!(Refusal {
+                status: status.as_u16(),
+                detail: format!(
+                    "{} responded with `{status}`, which doesn't come from `disruptor serve`",
+                    self.settings.url
+                ),
+                help: Some("check the URL, and any proxy in between".to_owned()),
+            })
         });
         refusal.retry_after = retry.map(Duration::from_secs);
         refusal.into()
@@ -223,15 +249,6 @@ impl Http {
     pub(crate) fn text(&self, answer: &mut Answer) -> Result<String, Error> {
         let read = answer.body_mut().with_config().limit(u64::MAX).read_to_string();
         read.map_err(|error| self.unreachable(&error))
-    }
-
-    /// Sends a request, and reads its answer. A connection that breaks meanwhile is a failure of the request.
-    pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
-        self.repeat(|| self.text(&mut self.attempt(call)?), call.is_repeatable)
-    }
-
-    pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, Error> {
-        self.parse(self.fetch(call)?.as_bytes())
     }
 
     /// Reads JSON that the server has sent.
@@ -279,48 +296,6 @@ impl fmt::Debug for Http {
     }
 }
 
-/// How long to go on after temporary errors.
-#[derive(Debug)]
-pub(crate) struct Patience {
-    /// When the first error came, since the server was last reached.
-    begun: Option<Instant>,
-    pause: Duration,
-}
-
-impl Default for Patience {
-    fn default() -> Self {
-        Self { begun: None, pause: SHORTEST_PAUSE }
-    }
-}
-
-impl Patience {
-    /// Waits before the next attempt. Returns the error if another attempt doesn't help, or if the time has
-    /// passed.
-    pub(crate) fn wait(&mut self, settings: &Builder, error: Error) -> Result<(), Error> {
-        let begun = *self.begun.get_or_insert_with(Instant::now);
-        let left = settings.retry_for.saturating_sub(begun.elapsed());
-        if !error.is_temporary() || left.is_zero() {
-            return Err(error);
-        }
-        if let Some(call) = &settings.on_wait {
-            call(&error);
-        }
-        self.sleep(error.retry_after().unwrap_or_default(), left);
-        Ok(())
-    }
-
-    /// Waits for at least this time, and longer each time.
-    pub(crate) fn sleep(&mut self, least: Duration, most: Duration) {
-        thread::sleep(self.pause.max(least).min(most));
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
-    }
-
-    /// The server was reached, so the time for errors begins again.
-    pub(crate) fn renew(&mut self) {
-        self.begun = None;
-    }
-}
-
 /// Returns the body of an answer, which may go on for any time.
 pub(crate) fn reader(answer: Answer) -> BodyReader<'static> {
     answer.into_body().into_with_config().limit(u64::MAX).reader()
@@ -343,34 +318,14 @@ fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, Error> {
     if found.is_empty() { Err(wrong(&"it has none")) } else { Ok(found) }
 }
 
-/// Returns the address of a pipeline: `/api/v1/disruptor/orders` and what follows it.
-pub(crate) fn address(pipeline: &str, rest: &str) -> String {
-    format!("/api/v1/disruptor/{}{rest}", escape(pipeline))
-}
-
-/// Returns a query: `?from=5&follow=true`.
-pub(crate) fn query(parameters: &[(&str, Option<String>)]) -> String {
-    let mut query = String::new();
-    for (name, value) in parameters {
-        if let Some(value) = value {
-            query += &format!("{}{name}={}", if query.is_empty() { '?' } else { '&' }, escape(value));
-        }
-    }
-    query
-}
-
-pub(crate) fn escape(text: &str) -> String {
-    utf8_percent_encode(text, ESCAPED).to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn names_and_values_cannot_leave_their_place_in_the_address() {
-        assert_eq!(address("a/../b?c", "/stop"), "/api/v1/disruptor/a%2F..%2Fb%3Fc/stop");
+    fn names_and_values_cannot_leave_their_place_in_the_url() {
         let parameters = [("from", Some("5".to_owned())), ("after", None), ("key", Some("a&b".to_owned()))];
-        assert_eq!(query(&parameters), "?from=5&key=a%26b");
+        let call = Call::new("GET /api/v1/disruptor/{pipeline}/events", &["a/../b?c"]).query(&parameters);
+        assert_eq!(call.path, "/api/v1/disruptor/a%2F..%2Fb%3Fc/events?from=5&key=a%26b");
     }
 }

@@ -29,10 +29,12 @@
 //! # }
 //! ```
 //!
+//! Each route of the API has a method. The types of requests and responses are in [`api`].
+//!
 //! - **Durable**: a method that publishes returns when the events are on the server's disk.
-//! - **Once**: requests that publish carry a key, so the client can repeat them after a broken connection,
+//! - **Once**: requests that publish carry a key, so the client can retry them after a broken connection,
 //!   and the server stores their events only once.
-//! - **No gap**: [`Read::follow`] goes on with the next sequence after a restart of the server.
+//! - **No gap**: [`Read::follow`] resumes at the next sequence after a restart of the server.
 //! - **No endless wait**: see [`Builder::timeout`] and [`Builder::retry_for`].
 //!
 //! A [`Client`] is cheap to clone, and its clones share connections. All methods block; in an async program,
@@ -42,27 +44,31 @@
 
 mod builder;
 mod client;
+mod cluster;
 mod dead;
 mod definition;
 mod error;
 mod http;
+mod monitor;
 mod pipeline;
 mod publish;
 mod read;
-mod types;
+mod retry;
 
 pub use builder::Builder;
 pub use client::Client;
-pub use dead::{DeadLetter, DeadLetters};
+pub use dead::DeadLetters;
 pub use definition::{Definition, Stage};
-pub use error::{Error, Problem, Refusal};
-pub use pipeline::Pipeline;
-pub use publish::{Message, Outcome, Published};
-pub use read::{Event, Events, Lines, Read};
-pub use types::{
-    AgentState, AgentStatus, Health, InputStatus, PipelineDetails, PipelineState, PipelineStatus,
-    StageStatus, Topology, TopologyStage, Version,
+pub use disruptor_api as api;
+pub use disruptor_api::{
+    AgentState, AgentStatus, Code, DeadLetter, Event, Health, InputStatus, Outcome, PipelineDetails,
+    PipelineState, PipelineStatus, Problem, Published, Refusal, StageStatus, Topology, TopologyStage,
+    Version,
 };
+pub use error::{ConnectionFault, Error};
+pub use pipeline::Pipeline;
+pub use publish::Message;
+pub use read::{Events, Lines, Read};
 
 /// Compiles the programs of the guide.
 #[cfg(doctest)]

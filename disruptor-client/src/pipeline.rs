@@ -1,18 +1,25 @@
-//! One pipeline.
+//! Managing one pipeline.
 
-use serde::Serialize;
+use disruptor_api::{PipelineDetails, PipelineStatus, Topology};
 
-use crate::http::{Call, address};
-use crate::{
-    Client, DeadLetters, Definition, Error, Health, Message, PipelineDetails, PipelineStatus, Published,
-    Read, Topology,
-};
+use crate::client::Client;
+use crate::definition::Definition;
+use crate::error::Error;
+use crate::http::Call;
 
 /// A pipeline on a server. Every method is a request, unless it returns something to set up first.
 #[derive(Clone, Debug)]
 pub struct Pipeline {
     pub(crate) client: Client,
     pub(crate) name: String,
+}
+
+impl Client {
+    /// Returns a pipeline by its name, whether it exists or not.
+    #[must_use]
+    pub fn pipeline(&self, name: impl Into<String>) -> Pipeline {
+        Pipeline { client: self.clone(), name: name.into() }
+    }
 }
 
 impl Pipeline {
@@ -22,115 +29,47 @@ impl Pipeline {
         &self.name
     }
 
-    /// Publishes an event, and returns when it is on the server's disk.
-    ///
-    /// # Errors
-    /// Returns an [`Error`], as all methods that call the server.
-    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
-        self.message().publish(event)
-    }
-
-    /// Publishes any number of events, and returns when all are on the server's disk. This takes much less
-    /// time than publishing them one by one.
-    ///
-    /// # Errors
-    /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
-    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
-        self.message().publish_all(events)
-    }
-
-    /// Describes the next events that you publish: their key, their kind, their id.
-    pub fn message(&self) -> Message<'_> {
-        Message::new(self)
-    }
-
-    /// Returns a reader, which begins with the first event that there is.
-    pub fn read(&self) -> Read {
-        Read::new(self.clone())
-    }
-
-    /// Returns the events that stages gave up on.
-    pub fn dead_letters(&self) -> DeadLetters {
-        DeadLetters::new(self.clone())
-    }
-
-    /// Publishes a dead letter's event again. However often you ask for this, it is published once.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] if there is no such dead letter.
-    pub fn resend(&self, number: u64) -> Result<Published, Error> {
-        let path = self.path(&format!("/dead/{number}"));
-        self.client.http.json(&Call::new("POST", &path).repeatable())
-    }
-
-    /// Says that a dead letter isn't needed any more. It counts as done, and can still be published again.
-    ///
-    /// # Errors
-    /// [`Error::Refused`] if there is no such dead letter.
-    pub fn dismiss(&self, number: u64) -> Result<(), Error> {
-        self.client.http.fetch(&Call::new("DELETE", &self.path(&format!("/dead/{number}")))).map(drop)
-    }
-
-    /// Does what [`resend`](Self::resend) does, with other data.
-    ///
-    /// # Errors
-    /// As [`resend`](Self::resend).
-    pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published, Error> {
-        let path = self.path(&format!("/dead/{number}"));
-        let data = serde_json::to_vec(data);
-        let data = data.map_err(|error| Error::Data { reason: error.to_string(), stored: 0 })?;
-        self.client.http.json(&Call::new("POST", &path).body("application/json", &data).repeatable())
-    }
-
-    /// Returns the definition, the state and the sequences that the pipeline has.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
+    /// Returns the definition, the status and the range of sequences.
     pub fn get(&self) -> Result<PipelineDetails, Error> {
-        self.client.get(&self.path(""))
+        self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}"))
+    }
+
+    /// Returns the definition, to [`change`](Self::change) it. It keeps keys that this client doesn't know.
+    /// Its secrets are `***`, which the server refuses, so set stages with secrets again.
+    pub fn definition(&self) -> Result<Definition, Error> {
+        let definition = serde_json::from_value(self.get()?.definition);
+        definition.map_err(|error| self.client.http.wrong(error.to_string()))
     }
 
     /// Starts its stages.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn start(&self) -> Result<PipelineStatus, Error> {
-        self.client.http.json(&Call::new("POST", &self.path("/start")).repeatable())
+        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/start").repeatable())
     }
 
     /// Stops its stages. Clients can still publish and read.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn stop(&self) -> Result<PipelineStatus, Error> {
-        self.client.http.json(&Call::new("POST", &self.path("/stop")).repeatable())
+        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").repeatable())
     }
 
-    /// Changes the definition. The events stay, and stages with the same name go on where they are.
+    /// Changes the definition. The events stay, and stages with the same name resume at their positions.
     ///
     /// # Errors
-    /// [`Error::Refused`] with all mistakes of the definition, or if a stage is too busy to be replaced.
+    /// [`Error::Refused`] with all errors of the definition, or if a stage is too busy to be replaced.
     pub fn change(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
-        let text = serde_json::to_vec(definition);
-        let text = text.map_err(|error| Error::Data { reason: error.to_string(), stored: 0 })?;
-        self.change_to(&text)
+        self.change_to(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
     /// Does what [`change`](Self::change) does, with a definition in TOML, YAML or JSON.
-    ///
-    /// # Errors
-    /// As [`change`](Self::change).
     pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
-        self.client.http.json(&Call::new("PUT", &self.path("")).body("text/plain", text.as_ref()))
+        self.client
+            .http
+            .json(&self.call("PUT /api/v1/disruptor/{pipeline}").body("text/plain", text.as_ref()))
     }
 
     /// Deletes it with all its events.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn delete(&self) -> Result<(), Error> {
-        let (path, mut may_be_deleted) = (self.path(""), false);
-        let delete = || match self.client.http.attempt(&Call::new("DELETE", &path)) {
+        let (call, mut may_be_deleted) = (self.call("DELETE /api/v1/disruptor/{pipeline}"), false);
+        let delete = || match self.client.http.attempt(&call) {
             Err(error) if may_be_deleted && error.status() == Some(404) => Ok(()),
             result => {
                 may_be_deleted |= result.as_ref().is_err_and(|error| !error.is_without_effect());
@@ -141,38 +80,18 @@ impl Pipeline {
     }
 
     /// Returns the stages and their order, also as drawings.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn topology(&self) -> Result<Topology, Error> {
-        self.client.get(&self.path("/topology"))
+        self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/topology"))
     }
 
-    /// Returns a picture of the stages, as SVG.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
+    /// Returns a drawing of the stages, as SVG.
     pub fn picture(&self) -> Result<String, Error> {
-        self.client.http.fetch(&Call::new("GET", &self.path("/topology?format=svg")))
+        let call = self.call("GET /api/v1/disruptor/{pipeline}/topology");
+        self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
     }
 
-    /// Tells whether it takes events and its stages run.
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if the server can't be asked.
-    pub fn health(&self) -> Result<Health, Error> {
-        crate::client::health(&self.client.http, &self.path("/health"))
-    }
-
-    /// Returns its metrics, in the text format of Prometheus.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
-    pub fn metrics(&self) -> Result<String, Error> {
-        self.client.http.fetch(&Call::new("GET", &self.path("/metrics")))
-    }
-
-    pub(crate) fn path(&self, rest: &str) -> String {
-        address(&self.name, rest)
+    /// Creates a request for a route whose only placeholder is the pipeline.
+    pub(crate) fn call<'a>(&self, route: &'static str) -> Call<'a> {
+        Call::new(route, &[&self.name])
     }
 }

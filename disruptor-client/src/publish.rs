@@ -1,62 +1,25 @@
 //! Publishing, with the key that makes a repeated request safe.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use disruptor_api::{Published, build};
+use serde::Serialize;
 
-use crate::http::{Call, Patience, query};
-use crate::{Error, Pipeline};
+use crate::client::Client;
+use crate::error::Error;
+use crate::http::{Call, Settings};
+use crate::pipeline::Pipeline;
+use crate::retry::Patience;
 
 /// The most events in a request: a key covers no more.
 const MOST_EVENTS: u64 = 10_000;
 
 /// The number of bytes from which a request takes no more events.
 const MOST_BYTES: usize = 4 << 20;
-
-/// The server's answer when all events are on its disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Published {
-    /// The sequence of the last event.
-    pub sequence: i64,
-    /// The number of events.
-    pub events: u64,
-    /// Whether the events were already there, from an earlier request with the same id.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub duplicate: bool,
-    /// What the stage did with the event, after [`Message::until`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outcome: Option<Outcome>,
-    /// Why the stage refused the event, or which earlier one did.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-    /// Something to improve in the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
-
-/// What a stage did with an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Outcome {
-    /// It handled the event.
-    Handled,
-    /// It refused the event, so later stages don't get it.
-    Rejected,
-    /// It failed, and the event is now a dead letter.
-    Dead,
-    /// An earlier stage kept the event from it.
-    Withheld,
-    /// It hasn't handled the event in time, but still will.
-    Pending,
-    /// Something that this version doesn't know.
-    #[serde(other)]
-    Unknown,
-}
 
 /// Describes events, and publishes them.
 ///
@@ -77,11 +40,57 @@ pub struct Message<'a> {
     until: Option<(String, Duration)>,
 }
 
-impl<'a> Message<'a> {
-    pub(crate) fn new(pipeline: &'a Pipeline) -> Self {
-        Self { pipeline, key: None, kind: None, correlation: None, causation: None, id: None, until: None }
+impl Client {
+    /// Publishes events to several pipelines in one request, and returns the acknowledgement of each. If a
+    /// pipeline doesn't exist or an event is invalid, nothing is published. `id` is as in [`Message::id`].
+    pub fn publish_to_several<T: Serialize>(
+        &self,
+        events: &BTreeMap<&str, Vec<T>>,
+        id: Option<&str>,
+    ) -> Result<BTreeMap<String, Published>, Error> {
+        let body = serde_json::to_vec(events).map_err(Error::data)?;
+        let id = id.map(str::to_owned).or_else(|| new_key(&self.http.settings));
+        let mut call = Call::new("POST /api/v1/events/batch", &[]).body("application/json", &body);
+        call.headers.extend(id.as_deref().map(|id| ("idempotency-key", id)));
+        // A refusal may come after some pipelines have stored their events, so only a key makes a retry safe.
+        let http = &self.http;
+        match id {
+            Some(_) => http.json(&call.repeatable()),
+            None => http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()),
+        }
+    }
+}
+
+impl Pipeline {
+    /// Publishes an event, and returns when it is on the server's disk.
+    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
+        self.message().publish(event)
     }
 
+    /// Publishes any number of events, and returns when all are on the server's disk. This is much faster
+    /// than publishing them one by one.
+    ///
+    /// # Errors
+    /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
+    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
+        self.message().publish_all(events)
+    }
+
+    /// Describes the next events that you publish: their key, their kind, their id.
+    pub fn message(&self) -> Message<'_> {
+        Message {
+            pipeline: self,
+            key: None,
+            kind: None,
+            correlation: None,
+            causation: None,
+            id: None,
+            until: None,
+        }
+    }
+}
+
+impl Message<'_> {
     /// Sets what the events are about, such as an account.
     pub fn key(self, key: impl Into<String>) -> Self {
         Self { key: Some(key.into()), ..self }
@@ -115,12 +124,9 @@ impl<'a> Message<'a> {
     }
 
     /// Publishes an event.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
         let mut line = vec![];
-        write_line(event, &mut line).map_err(|reason| Error::Data { reason, stored: 0 })?;
+        write_line(event, &mut line).map_err(Error::data)?;
         // An array would be several events.
         if line.first() == Some(&b'[') {
             line.insert(0, b'[');
@@ -136,7 +142,7 @@ impl<'a> Message<'a> {
     /// With an [id](Self::id), it is safe to publish all of them again.
     pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
         let id = self.id.clone().or_else(|| self.new_key());
-        let mut total = Published { sequence: -1, ..Published::default() };
+        let mut total = build!(Published { sequence: -1 });
         let (mut lines, mut count, mut requests) = (vec![], 0, 0);
         let mut send = |lines: &mut Vec<u8>, total: &mut Published| {
             let id = id.as_ref().map(|id| format!("{id}-{requests}"));
@@ -181,7 +187,9 @@ impl<'a> Message<'a> {
         let (mut patience, mut stored, mut dropped) = (Patience::default(), 0, 0);
         loop {
             let error = match self.send(MEDIA, lines, None, false) {
-                Ok(published) => return Ok(Published { events: published.events + stored, ..published }),
+                Ok(published) => {
+                    return Ok(build!(Published { events: published.events + stored, ..published }));
+                }
                 Err(error) => error,
             };
             let can_repeat = error.is_without_effect() && error.is_temporary();
@@ -198,9 +206,6 @@ impl<'a> Message<'a> {
 
     /// Publishes something that is written already. The type decides what it is: `application/json` is a
     /// value, an array of events or several values; any other type is one event with these bytes.
-    ///
-    /// # Errors
-    /// Returns an [`Error`].
     pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published, Error> {
         let id = self.id.clone().or_else(|| self.new_key());
         self.send(media_type, bytes, id.as_deref(), true)
@@ -216,8 +221,11 @@ impl<'a> Message<'a> {
             ("until", until),
             ("timeout", limit.map(|limit| limit.as_secs_f64().to_string())),
         ];
-        let path = self.pipeline.path(&format!("/events{}", query(&parameters)));
-        let mut call = Call::new("POST", &path).body(media, bytes);
+        let mut call = self
+            .pipeline
+            .call("POST /api/v1/disruptor/{pipeline}/events")
+            .query(&parameters)
+            .body(media, bytes);
         call.headers.extend(id.map(|id| ("idempotency-key", id)));
         call.is_repeatable = id.is_some();
         call.extra_time = limit.unwrap_or_default();
@@ -227,16 +235,19 @@ impl<'a> Message<'a> {
 
     /// Returns a key that no other request has, if the client is to make one.
     fn new_key(&self) -> Option<String> {
-        /// Differs between processes: the standard library gets it from the system's random numbers.
-        static PROCESS: OnceLock<u64> = OnceLock::new();
-        static REQUESTS: AtomicU64 = AtomicU64::new(0);
-        let settings = &self.pipeline.client.http.settings;
-        (settings.makes_keys && !settings.retry_for.is_zero()).then(|| {
-            let process = PROCESS.get_or_init(|| RandomState::new().build_hasher().finish());
-            // Relaxed: only the number itself matters.
-            format!("{process:x}-{:x}", REQUESTS.fetch_add(1, Ordering::Relaxed))
-        })
+        new_key(&self.pipeline.client.http.settings)
     }
+}
+
+fn new_key(settings: &Settings) -> Option<String> {
+    /// Differs between processes: the standard library gets it from the system's random numbers.
+    static PROCESS: OnceLock<u64> = OnceLock::new();
+    static REQUESTS: AtomicU64 = AtomicU64::new(0);
+    (settings.makes_keys && !settings.retry_for.is_zero()).then(|| {
+        let process = PROCESS.get_or_init(|| RandomState::new().build_hasher().finish());
+        // Relaxed: only the number itself matters.
+        format!("{process:x}-{:x}", REQUESTS.fetch_add(1, Ordering::Relaxed))
+    })
 }
 
 /// Appends an event as JSON on one line.

@@ -2,45 +2,16 @@
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use disruptor_api::{Event, Refusal};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use ureq::{BodyReader, Timeout};
 
-use crate::http::{Call, Patience, query, reader};
-use crate::{Error, Pipeline, Refusal};
-
-/// An event with its place in the order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Event<T> {
-    /// Its place in the order of all events.
-    pub sequence: i64,
-    /// When it was published.
-    #[serde(with = "time")]
-    pub time: SystemTime,
-    /// What it is about.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<String>,
-    /// The id with which it was published.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    /// Its kind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kind: Option<String>,
-    /// What it belongs to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub correlation: Option<String>,
-    /// The event that caused it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub causation: Option<String>,
-    /// The version of the data's format.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<u32>,
-    /// What was published.
-    pub data: T,
-}
+use crate::error::Error;
+use crate::http::reader;
+use crate::pipeline::Pipeline;
+use crate::retry::Patience;
 
 /// Where reading begins.
 #[derive(Clone, Copy, Debug)]
@@ -63,11 +34,14 @@ pub struct Read {
     after: Option<String>,
 }
 
-impl Read {
-    pub(crate) fn new(pipeline: Pipeline) -> Self {
-        Self { pipeline, start: Start::First, follows: false, left: None, after: None }
+impl Pipeline {
+    /// Returns a reader, which begins with the first event that there is.
+    pub fn read(&self) -> Read {
+        Read { pipeline: self.clone(), start: Start::First, follows: false, left: None, after: None }
     }
+}
 
+impl Read {
     /// Begins with this sequence.
     pub fn from(self, sequence: i64) -> Self {
         Self { start: Start::At(sequence), ..self }
@@ -232,8 +206,8 @@ impl Lines {
             ("limit", left.map(|left| left.to_string())),
             ("after", after.clone()),
         ];
-        let path = pipeline.path(&format!("/events{}", query(&parameters)));
-        let answer = pipeline.client.http.attempt(&Call::new("GET", &path))?;
+        let call = pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
+        let answer = pipeline.client.http.attempt(&call)?;
         Ok(BufReader::with_capacity(1 << 16, reader(answer)))
     }
 }
@@ -251,21 +225,6 @@ fn sequence_of(line: &[u8]) -> Option<i64> {
     // A line without an end was cut off.
     line.ends_with(b"\n").then_some(())?;
     str::from_utf8(&rest[..end]).ok()?.parse().ok()
-}
-
-/// Times as in RFC 3339.
-pub(crate) mod time {
-    use std::time::SystemTime;
-
-    use serde::{Deserialize, Deserializer, Serializer, de};
-
-    pub(crate) fn serialize<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&humantime::format_rfc3339_nanos(*time))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
-        humantime::parse_rfc3339(&String::deserialize(deserializer)?).map_err(de::Error::custom)
-    }
 }
 
 #[cfg(test)]

@@ -256,24 +256,3 @@ fn pipelines_are_managed_and_dead_letters_sent_again() {
     sums.delete().expect("deleted");
     assert_eq!(client.pipelines().expect("a list").len(), 1);
 }
-
-/// If this fails, the server has a field that the client's type lacks.
-#[test]
-fn types_have_every_field_that_the_server_sends() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
-    let orders = client.pipeline("orders");
-    orders.message().until("check", Duration::from_secs(30)).publish(&order(1)).expect("published");
-    orders.stop().expect("stopped");
-    let sent = |path: &str| client.get::<Value>(path).expect("an answer");
-    let typed = [
-        ("/api/v1/disruptor", json!(client.pipelines().expect("a list"))),
-        ("/api/v1/disruptor/orders", json!(orders.get().expect("details"))),
-        ("/api/v1/disruptor/orders/topology", json!(orders.topology().expect("a topology"))),
-        ("/api/v1/version", json!(client.version().expect("a version"))),
-        ("/health", json!(client.health().expect("health"))),
-    ];
-    for (path, typed) in typed {
-        assert_eq!(sent(path), typed, "{path}");
-    }
-}

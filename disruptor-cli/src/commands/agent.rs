@@ -1,6 +1,7 @@
 //! `disruptor agent`: the agents of a program that embeds the server.
 
 use clap::Subcommand;
+use disruptor_client::AgentStatus;
 use serde_json::json;
 
 use crate::arguments::Shared;
@@ -27,7 +28,7 @@ pub(crate) enum Agent {
     /// List the agents with their state, and what they failed at
     #[command(visible_alias = "ls")]
     List,
-    /// Create an agent anew, with its state, after the messages that it has
+    /// Restart an agent, once it has handled the messages that it has
     #[command(after_help = "Example:\n  disruptor agent restart risk")]
     Restart {
         /// The agent's name
@@ -46,19 +47,22 @@ impl Agent {
                         "this server has no agents: programs show theirs with `Builder::agents`"
                     );
                 }
-                let mut rows = json!(agents);
-                for row in rows.as_array_mut().into_iter().flatten().filter(|_| !shared.output.is_data()) {
-                    for time in ["latency", "busy_for"] {
-                        if let Some(seconds) = row[time].as_f64() {
-                            row[time] = duration(seconds).into();
-                        }
-                    }
+                if shared.output.is_data() {
+                    return show(shared.output, &json!(agents), &[]);
                 }
-                show(shared.output, &rows, FIELDS)
+                let row = |it: &AgentStatus| {
+                    json!({
+                        "name": it.name, "state": it.state, "lag": it.lag, "handled": it.handled,
+                        "per_second": it.per_second, "latency": it.latency.map(duration),
+                        "busy_for": it.busy_for.map(duration), "errors": it.errors, "restarts": it.restarts,
+                        "dead": it.dead, "last_error": it.last_error,
+                    })
+                };
+                show(shared.output, &agents.iter().map(row).collect(), FIELDS)
             }
             Self::Restart { name } => {
                 client.restart_agent(&name)?;
-                anstream::eprintln!("`{name}` is created anew after the messages that it has");
+                anstream::eprintln!("`{name}` restarts once it has handled the messages that it has");
                 Ok(())
             }
         }

@@ -109,6 +109,7 @@ impl Bundle {
         });
         add("pipelines.json", "definitions without secrets, and the state of each stage", asked(pipelines));
         add("metrics.txt", "all metrics", client.metrics().map(String::into_bytes).map_err(Failure::from));
+        add("alerts.json", "the active alerts", asked(client.alerts().map(|it| json!(it))));
         add("agents.json", "the state of each agent", asked(client.agents().map(|it| json!(it))));
         let report = doctor::look(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
         add("doctor.json", "what on this machine costs latency", report);

@@ -1,6 +1,7 @@
 //! The commands.
 
 mod agent;
+mod alerts;
 mod bench;
 mod bundle;
 mod check;
@@ -10,6 +11,7 @@ mod context;
 mod doctor;
 mod event;
 mod figures;
+mod history;
 mod journal;
 mod monitor;
 mod pipeline;
@@ -21,10 +23,46 @@ mod shell;
 mod test;
 mod top;
 
-use clap::Subcommand;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::arguments::Arguments;
+use crate::arguments::Shared;
+use crate::examples;
 use crate::failure::Failure;
+
+/// Durable, ordered event streams that you can curl
+#[derive(Debug, Parser)]
+#[command(
+    name = "disruptor",
+    version,
+    after_help = "Examples:
+  disruptor serve orders                           serve a durable stream `orders` on this machine
+  disruptor event publish orders '{\"quantity\": 5}'
+  disruptor event read orders --follow             print events as they come
+
+Exit codes: 0 done, 1 failed, 2 wrong arguments or files, 3 no server can be reached,
+4 the token is missing or doesn't allow this, 5 no such pipeline"
+)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+    #[command(flatten)]
+    pub(crate) shared: Shared,
+}
+
+impl Arguments {
+    /// Returns the command line, with examples in the help of every command.
+    pub(crate) fn with_examples() -> clap::Command {
+        examples::add(Self::command(), "")
+    }
+
+    /// Reads the arguments of this process. Ends it if they are wrong, or ask for help.
+    pub(crate) fn read() -> Self {
+        let matches = Self::with_examples().get_matches();
+        let mut arguments = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        arguments.shared.note_origins(&matches);
+        arguments
+    }
+}
 
 /// The commands. Those that are needed at night come first.
 #[derive(Debug, Subcommand)]
@@ -33,6 +71,7 @@ pub(crate) enum Command {
     Run(run::Run),
     Test(test::Test),
     Top(top::Top),
+    Alerts(alerts::Alerts),
     /// Publish, read and watch events
     #[command(subcommand)]
     Event(event::Event),
@@ -42,6 +81,7 @@ pub(crate) enum Command {
     Journal(journal::Journal),
     Doctor(doctor::Doctor),
     Monitor(monitor::Monitor),
+    History(history::History),
     Check(check::Check),
     /// Watch and restart the agents of a program that embeds the server
     #[command(subcommand)]
@@ -71,6 +111,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Run(run) => run.run(),
         Command::Test(test) => test.run(&shared),
         Command::Top(top) => top.run(&shared),
+        Command::Alerts(command) => command.run(&shared),
+        Command::History(command) => command.run(&shared),
         Command::Pipeline(command) => command.run(&shared),
         Command::Event(command) => command.run(&shared),
         Command::Agent(command) => command.run(&shared),

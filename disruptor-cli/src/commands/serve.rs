@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use disruptor_server::pipeline::Definition;
+use disruptor_server::api::Definition;
 use disruptor_server::{ClusterSettings, Error, Server};
 
 use crate::failure::{Code, Failure};
@@ -63,7 +63,7 @@ impl Serve {
             builder = builder.config(file);
         }
         for name in self.pipelines {
-            builder = builder.pipeline(Definition { name, ..Definition::default() });
+            builder = builder.definition(Definition::new(name));
         }
         if self.cluster {
             builder = builder.cluster(ClusterSettings {

@@ -74,7 +74,7 @@ pub(super) async fn restart_agent(
                 format!("choose from `{}`", known.join("`, `"))
             };
             let detail = format!("there is no agent `{}`", agent.escape_debug());
-            Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::AgentNotFound).help(help))
+            Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::AgentNotFound).help(help).known(known))
         }
         Err(ControlError::Publish(error)) => Err(error.into()),
         Err(error) => Err(Failure::new(StatusCode::CONFLICT, error.to_string())),

@@ -26,15 +26,13 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::routing::{get, on};
+use axum::routing::get;
 use disruptor_api::Code;
 use disruptor_cluster::replication::Role;
 use disruptor_engine::PublishError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::{PathItemExt, routes};
 
 use crate::app::App;
 use crate::pipelines::Hosted;
@@ -46,25 +44,8 @@ type Shared = Arc<App>;
 /// The longest time that a request waits until the replicas have what it has changed.
 const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The description of the API. Its operations come from their functions.
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "disruptor",
-        description = "A sequencer that you can curl: durable, ordered event streams over HTTP.",
-        license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
-    ),
-    tags(
-        (name = "events", description = "Publish and read"),
-        (name = "pipelines", description = "Create, watch and delete"),
-        (name = "agents", description = "The agents of a program that embeds the server"),
-        (name = "cluster", description = "The other servers, and who leads which pipeline"),
-        (name = "server", description = "Health and metrics"),
-    ),
-    security((), ("token" = [])),
-    modifiers(&Token),
-)]
-struct Api;
+/// The most names that an error offers instead of an unknown one.
+const MAX_LISTED_NAMES: usize = 20;
 
 struct Token;
 
@@ -76,90 +57,97 @@ impl utoipa::Modify for Token {
     }
 }
 
-/// Calls a macro with all operations. Those of an address are together.
-macro_rules! operations {
-    ($with:ident) => {
-        $with! {
-            [publish::publish, read::read]
-            [publish::publish_batch]
-            [publish::publish_to_several]
-            [manage::create, manage::list]
-            [manage::get, manage::delete, change::change]
-            [manage::start]
-            [manage::stop]
-            [manage::topology]
-            [manage::validate]
-            [dead::list]
-            [agents::list_agents]
-            [agents::restart_agent]
-            [dead::resend, dead::dismiss]
-            [cluster::show]
-            [cluster::promote]
-            [cluster::resolve]
-            [cluster::join]
-            [cluster::leave]
-            [health::pipeline_health]
-            [health::pipeline_metrics]
-            [watch::pipeline_history]
-            [watch::history]
-            [watch::alerts]
-            [health::health]
-            [health::metrics]
-            [health::version]
+/// Declares the router and the OpenAPI description from one table. The server reads the description from its
+/// file, so the code that builds it stays out of the program.
+macro_rules! routes {
+    ($($method:ident $path:literal => $module:ident::$function:ident,)*) => {
+        #[derive(OpenApi)]
+        #[openapi(
+            info(
+                title = "disruptor",
+                description = "A sequencer that you can curl: durable, ordered event streams over HTTP.",
+                license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
+            ),
+            tags(
+                (name = "events", description = "Publish and read"),
+                (name = "pipelines", description = "Create, watch and delete"),
+                (name = "agents", description = "The agents of a program that embeds the server"),
+                (name = "cluster", description = "The other servers, and who leads which pipeline"),
+                (name = "server", description = "Health and metrics"),
+            ),
+            paths($($module::$function),*),
+            security((), ("token" = [])),
+            modifiers(&Token),
+        )]
+        struct Api;
+
+        fn operations() -> Router<Shared> {
+            Router::new()$(.route($path, axum::routing::$method($module::$function)))*
+        }
+
+        #[test]
+        fn each_route_is_served_where_its_handler_describes_it() {
+            let paths = serde_json::json!(Api::openapi().paths);
+            $(
+                let described = paths[$path][stringify!($method)]["operationId"].as_str();
+                assert!(described.is_some_and(|id| id.starts_with(stringify!($function))), "{}", $path);
+            )*
         }
     };
 }
 
-/// Returns all operations with their descriptions.
-fn documented() -> OpenApiRouter<Shared> {
-    macro_rules! describe {
-        ($([$($module:ident::$function:ident),+])*) => {
-            OpenApiRouter::with_openapi(Api::openapi())$(.routes(routes!($($module::$function),+)))*
-        };
-    }
-    operations!(describe)
-}
-
-/// Returns all operations. Their descriptions would stay in the memory of the server, which has them as a file.
-fn plain() -> Router<Shared> {
-    macro_rules! add {
-        ($([$($module:ident::$function:ident),+])*) => {{
-            let mut router = Router::new();
-            $($(
-                let (path, methods) = utoipa_axum::paste! {
-                    (
-                        <$module::[<__path_ $function>] as utoipa::Path>::path(),
-                        <$module::[<__path_ $function>] as utoipa::Path>::methods(),
-                    )
-                };
-                for method in methods {
-                    router = router.route(&path, on(method.to_method_filter(), $module::$function));
-                }
-            )+)*
-            router
-        }};
-    }
-    operations!(add)
+routes! {
+    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish,
+    get "/api/v1/disruptor/{pipeline}/events" => read::read,
+    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch,
+    post "/api/v1/events/batch" => publish::publish_to_several,
+    post "/api/v1/disruptor" => manage::create,
+    get "/api/v1/disruptor" => manage::list,
+    get "/api/v1/disruptor/{pipeline}" => manage::get,
+    delete "/api/v1/disruptor/{pipeline}" => manage::delete,
+    put "/api/v1/disruptor/{pipeline}" => change::change,
+    post "/api/v1/disruptor/{pipeline}/start" => manage::start,
+    post "/api/v1/disruptor/{pipeline}/stop" => manage::stop,
+    get "/api/v1/disruptor/{pipeline}/topology" => manage::topology,
+    post "/api/v1/validate" => manage::validate,
+    get "/api/v1/disruptor/{pipeline}/dead" => dead::list,
+    get "/api/v1/agents" => agents::list_agents,
+    post "/api/v1/agents/{agent}/restart" => agents::restart_agent,
+    post "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::resend,
+    delete "/api/v1/disruptor/{pipeline}/dead/{number}" => dead::dismiss,
+    get "/api/v1/cluster" => cluster::show,
+    post "/api/v1/cluster/pipelines/{pipeline}/promote" => cluster::promote,
+    post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve,
+    post "/api/v1/cluster/join" => cluster::join,
+    post "/api/v1/cluster/leave" => cluster::leave,
+    get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health,
+    get "/api/v1/disruptor/{pipeline}/metrics" => health::pipeline_metrics,
+    get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history,
+    get "/api/v1/history" => watch::history,
+    get "/api/v1/alerts" => watch::alerts,
+    get "/health" => health::health,
+    get "/metrics" => health::metrics,
+    get "/api/v1/version" => health::version,
 }
 
 /// Returns the description of the API as OpenAPI 3.1.
 #[must_use]
 pub fn openapi() -> String {
-    documented().into_openapi().to_pretty_json().expect("it has only texts as keys") + "\n"
+    Api::openapi().to_pretty_json().expect("it has only texts as keys") + "\n"
 }
 
 /// Returns the routes of the API.
 pub(crate) fn routes(app: Shared) -> Router {
     let description = async || ([(CONTENT_TYPE, "application/json")], include_str!("../../openapi.json"));
-    let router = plain().route("/api/v1/openapi.json", get(description)).merge(page::routes());
+    let router = operations().route("/api/v1/openapi.json", get(description)).merge(page::routes());
     let unknown = async || {
         Failure::new(StatusCode::NOT_FOUND, "no such route")
             .code(Code::RouteNotFound)
-            .help("GET /api/v1/disruptor lists the pipelines, and docs/server.md all addresses")
+            .help("GET /api/v1/disruptor lists the pipelines, and docs/server.md all routes")
     };
     let wrong_method = async || {
-        Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this address doesn't take this method")
-            .help("the header Allow lists those that it takes")
+        Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
+            .help("the header Allow lists the methods that it accepts")
     };
     router.fallback(unknown).method_not_allowed_fallback(wrong_method).with_state(app)
 }
@@ -175,16 +163,21 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     if is_replicated(app, name) {
         return Err(Failure::later(format!("this server's replica of `{name}` isn't open yet")));
     }
-    let names: Vec<String> = app.pipelines.list().iter().map(|it| it.pipeline.spec().name.clone()).collect();
+    let mut names: Vec<String> =
+        app.pipelines.list().iter().map(|it| it.pipeline.spec().name.clone()).collect();
+    if names.len() > MAX_LISTED_NAMES {
+        names.clear();
+    }
     let create = "create it with POST /api/v1/disruptor";
-    let help = if names.is_empty() || names.len() > 20 {
+    let help = if names.is_empty() {
         create.to_owned()
     } else {
         format!("{create}, or choose from `{}`", names.join("`, `"))
     };
     Err(Failure::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
-        .help(help))
+        .help(help)
+        .known(names))
 }
 
 /// Returns a pipeline for a change that only its leader may make. A standby gets here if the leader has just

@@ -69,6 +69,11 @@ impl Failure {
         self
     }
 
+    pub(crate) fn known(mut self, names: Vec<String>) -> Self {
+        self.0.known = names;
+        self
+    }
+
     pub(crate) fn retry(mut self, after: Duration) -> Self {
         self.0.retry_after = Some(after);
         self

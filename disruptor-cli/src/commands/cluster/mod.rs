@@ -3,7 +3,10 @@
 mod trial;
 
 use clap::Subcommand;
-use serde_json::{Value, json};
+use disruptor_client::api::Replica;
+use disruptor_client::{Code, Error};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
@@ -18,16 +21,16 @@ pub(crate) enum Cluster {
     /// List the servers of the cluster, and what each leads
     #[command(visible_alias = "ls")]
     Members,
-    /// Show how far each copy of each pipeline is behind its leader
+    /// Show how far each replica of each pipeline is behind its leader
     Lag {
         /// Only this pipeline
         pipeline: Option<String>,
     },
-    /// Make the server that is called the leader of a pipeline
+    /// Promote the target server to leader of a pipeline
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster promote orders
 
-The present leader finishes what it has taken, so nothing is lost.")]
+The current leader finishes what it has accepted, so nothing is lost.")]
     Promote {
         /// The name of the pipeline
         pipeline: String,
@@ -44,7 +47,7 @@ Call the server that has the pipeline. `pipeline apply` does the same with `cons
         #[arg(long, default_value = "quorum", value_parser = ["quorum", "async"])]
         consistency: String,
     },
-    /// Make the events of the server that is called those of a pipeline whose replicas can't agree
+    /// Resume a pipeline whose replicas can't agree, with the events of the target server
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster resolve orders
 
@@ -53,13 +56,13 @@ Use it only when an alert asks for it: events that only other servers have leave
         /// The name of the pipeline
         pipeline: String,
     },
-    /// Let the server that is called join the cluster of another one
+    /// Let the target server join the cluster of another one
     #[command(after_help = "Example:\n  disruptor cluster join 10.0.0.2:7946")]
     Join {
-        /// The other server, by the address of its gossip
+        /// The other server, by its gossip address
         seed: String,
     },
-    /// Let the server that is called hand over its pipelines, and leave the cluster until it starts again
+    /// Let the target server hand over its pipelines, and leave the cluster until it starts again
     Leave,
     Trial(trial::Trial),
 }
@@ -67,43 +70,31 @@ Use it only when an alert asks for it: events that only other servers have leave
 impl Cluster {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
         let client = || client::connect(shared);
-        let post = |path: &str, body: &Value| -> Result<Value, Failure> {
-            Ok(client()?.post(&format!("/api/v1/cluster/{path}"), body)?)
-        };
         match self {
             Self::Members => {
-                let cluster: Value = client()?.get("/api/v1/cluster")?;
-                for problem in cluster["problems"].as_array().into_iter().flatten() {
-                    anstream::eprintln!("{}", problem.as_str().unwrap_or_default());
-                }
-                show(shared.output, &cluster["members"], MEMBERS)
+                let cluster = client()?.cluster()?;
+                cluster.problems.iter().for_each(|problem| anstream::eprintln!("{problem}"));
+                show(shared.output, &json!(cluster.members), MEMBERS)?;
             }
             Self::Lag { pipeline } => {
-                let cluster: Value = client()?.get("/api/v1/cluster")?;
-                let all = cluster["pipelines"].as_array().into_iter().flatten();
-                let wanted = all.filter(|it| pipeline.as_ref().is_none_or(|name| it["name"] == **name));
-                let copies = |it: &Value| {
-                    let name = it["name"].clone();
-                    let copies = it["copies"].as_array().cloned().unwrap_or_default();
-                    copies.into_iter().map(move |mut copy| {
-                        copy["pipeline"] = name.clone();
-                        copy
-                    })
-                };
-                show(shared.output, &json!(wanted.flat_map(copies).collect::<Vec<_>>()), LAG)
+                let mut all = client()?.cluster()?.pipelines;
+                all.retain(|it| pipeline.as_ref().is_none_or(|name| it.name == *name));
+                let rows = all
+                    .iter()
+                    .flat_map(|it| it.copies.iter().map(|replica| Lag { pipeline: &it.name, replica }));
+                show(shared.output, &json!(rows.collect::<Vec<_>>()), LAG)?;
             }
             Self::Promote { pipeline } => {
-                let cluster = post(&format!("pipelines/{pipeline}/promote"), &json!({}))?;
-                anstream::eprintln!("`{}` leads `{pipeline}`", cluster["node"].as_str().unwrap_or_default());
-                Ok(())
+                let node = client()?.pipeline(&pipeline).promote()?.node;
+                anstream::eprintln!("`{node}` leads `{pipeline}`");
             }
             Self::Replicate { pipeline, consistency } => {
                 let it = client()?.pipeline(&pipeline);
-                let mut definition = it.get()?.definition;
-                definition["consistency"] = consistency.as_str().into();
-                it.change_to(definition.to_string()).map_err(|error| match error.status() {
+                it.change(&it.definition()?.consistency(&consistency)).map_err(|error| match &error {
                     // The server hides secrets, so they can't come back from here.
-                    Some(422) if error.text().contains("secret") => {
+                    Error::Refused(refusal)
+                        if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
+                    {
                         Failure::usage("the definition has secrets")
                             .help("set `consistency` in its file, and run `disruptor pipeline apply FILE`")
                     }
@@ -112,25 +103,28 @@ impl Cluster {
                 anstream::eprintln!(
                     "`{pipeline}` is `{consistency}`; `disruptor cluster lag` shows its replicas"
                 );
-                Ok(())
             }
             Self::Resolve { pipeline } => {
-                let cluster = post(&format!("pipelines/{pipeline}/resolve"), &json!({}))?;
-                let node = cluster["node"].as_str().unwrap_or_default();
-                anstream::eprintln!("`{pipeline}` goes on with the events of `{node}`, which leads it");
-                Ok(())
+                let node = client()?.pipeline(&pipeline).resolve()?.node;
+                anstream::eprintln!("`{pipeline}` resumes with the events of `{node}`, which leads it");
             }
-            Self::Trial(trial) => trial.run(),
+            Self::Trial(trial) => trial.run()?,
             Self::Join { seed } => {
-                let cluster = post("join", &json!({ "seed": seed }))?;
-                show(shared.output, &cluster["members"], MEMBERS)
+                show(shared.output, &json!(client()?.join_cluster(&seed)?.members), MEMBERS)?
             }
             Self::Leave => {
-                let cluster = post("leave", &json!({}))?;
-                let node = cluster["node"].as_str().unwrap_or_default();
+                let node = client()?.leave_cluster()?.node;
                 anstream::eprintln!("`{node}` has left, and its pipelines have other leaders");
-                Ok(())
             }
         }
+        Ok(())
     }
+}
+
+/// A row of `cluster lag`.
+#[derive(Serialize)]
+struct Lag<'a> {
+    pipeline: &'a str,
+    #[serde(flatten)]
+    replica: &'a Replica,
 }

@@ -22,6 +22,9 @@ pub(crate) struct Dead {
     /// The number of the first one
     #[arg(long)]
     from: Option<u64>,
+    /// Also those that were resent or dismissed
+    #[arg(long)]
+    done: bool,
 }
 
 /// Say that events that a stage gave up on aren't needed any more
@@ -74,6 +77,7 @@ impl Dead {
             Some(stage) => letters.stage(stage),
             None => letters,
         };
+        let letters = if self.done { letters.with_done() } else { letters };
         let (mut rows, mut out) = (vec![], std::io::stdout().lock());
         for letter in letters {
             let letter = letter?;
@@ -83,7 +87,8 @@ impl Dead {
             }
             rows.push(json!({
                 "number": letter.number, "stage": letter.stage, "sequence": letter.event.sequence,
-                "reason": letter.reason, "data": letter.event.data.get(),
+                "reason": letter.reason, "data": letter.event.data.get(), "sent": letter.sent,
+                "dismissed": letter.dismissed,
             }));
         }
         drop(out);
@@ -93,7 +98,7 @@ impl Dead {
         if rows.is_empty() {
             anstream::eprintln!("no stage has given up on an event");
         }
-        show(format, &rows.into(), &["number", "stage", "sequence", "reason", "data"])
+        show(format, &rows.into(), &["number", "stage", "sequence", "reason", "data", "sent", "dismissed"])
     }
 }
 

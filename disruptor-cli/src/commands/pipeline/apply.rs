@@ -1,12 +1,14 @@
 //! `disruptor pipeline apply` and `disruptor pipeline diff`: pipelines as a file describes them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process;
 
 use clap::Args;
-use disruptor_engine::config::{Document, Problem};
-use disruptor_server::pipeline::{Defaults, Definition};
+use disruptor_client::api::{Defaults, Definition};
+use disruptor_engine::config::Document;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::create::read_document;
@@ -18,7 +20,7 @@ use crate::output::{Format, confirm, show};
 /// Make the pipelines as a file describes them
 ///
 /// It creates those that are missing, and changes the definitions of others. Their events stay, and stages
-/// with the same name go on where they are. The file has one definition, or a list `pipelines` as the
+/// with the same name resume at their positions. The file has one definition, or a list `pipelines` as the
 /// server's configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -46,13 +48,12 @@ pub(crate) struct Diff {
     file: PathBuf,
 }
 
-/// A definition from a file.
-struct Wanted {
-    definition: Definition,
-    /// As it was written, with its secrets.
-    text: String,
-    /// Its place in the file.
-    pointer: String,
+/// A server's configuration. The server checks its other keys.
+#[derive(Deserialize)]
+struct Config {
+    #[serde(default)]
+    defaults: Defaults,
+    pipelines: Vec<Definition>,
 }
 
 /// A setting that differs.
@@ -62,35 +63,25 @@ struct Difference {
     file: Value,
 }
 
-fn read(file: &std::path::Path) -> Result<(Document, Vec<Wanted>), Failure> {
+/// Returns the definitions of a file, each with its JSON pointer.
+fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), Failure> {
     let (document, _) = read_document(file)?;
-    let whole: Value = document.get()?;
-    let defaults: Defaults = match whole.get("defaults") {
-        Some(defaults) => serde_json::from_value(defaults.clone()).unwrap_or_default(),
-        None => Defaults::default(),
+    let keys: BTreeMap<String, IgnoredAny> = document.get()?;
+    let wanted = if keys.contains_key("pipelines") {
+        let Config { defaults, pipelines } = document.get()?;
+        let pointers = (0..).map(|index| format!("/pipelines/{index}"));
+        pipelines.into_iter().map(|it| it.with_defaults(&defaults)).zip(pointers).collect()
+    } else {
+        vec![(document.get()?, String::new())]
     };
-    let written = match whole.get("pipelines") {
-        Some(Value::Array(all)) => {
-            all.iter().enumerate().map(|(index, one)| (format!("/pipelines/{index}"), one.clone())).collect()
-        }
-        _ => vec![(String::new(), whole)],
-    };
-    let mut wanted = vec![];
-    for (pointer, mut value) in written {
-        let definition = serde_json::from_value::<Definition>(value.clone()).map_err(|error| {
-            let problem = document.locate(Problem::new(error.to_string()).at(pointer.clone()));
-            Failure::usage(problem.to_string()).problems(vec![problem])
-        })?;
-        let definition = definition.with_defaults(&defaults);
-        // The defaults concern settings without secrets.
-        if let (Value::Object(value), Value::Object(complete)) = (&mut value, json!(definition)) {
-            for (key, default) in complete {
-                value.entry(key).or_insert(default);
-            }
-        }
-        wanted.push(Wanted { definition, text: value.to_string(), pointer });
-    }
     Ok((document, wanted))
+}
+
+/// The names of the stages in a definition, whatever keys a newer server adds to it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StageNames {
+    stages: BTreeMap<String, IgnoredAny>,
 }
 
 /// Returns every setting of a definition: `stages.check.filter` with its value.
@@ -135,7 +126,7 @@ impl Diff {
     pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let (_, wanted) = read(&self.file)?;
         let mut rows = vec![];
-        for Wanted { definition, .. } in &wanted {
+        for (definition, _) in &wanted {
             let name = &definition.name;
             let server = present(client, name)?;
             let differences = differences(&server.clone().unwrap_or_else(|| json!({})), definition);
@@ -161,21 +152,19 @@ impl Apply {
     pub(super) fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let (document, wanted) = read(&self.file)?;
         let mut rows = vec![];
-        for Wanted { definition, text, pointer } in &wanted {
+        for (definition, pointer) in &wanted {
             let name = &definition.name;
-            let failed = |error| {
-                Failure::from(error).map_problems(|problem| problem.within(pointer)).in_document(&document)
-            };
+            let failed = |error| Failure::from(error).in_document(&document, pointer);
+            let request = definition.clone().into();
             let result = match present(client, name)? {
                 None => {
-                    client.create_from(text).map_err(failed)?;
+                    client.create(&request).map_err(failed)?;
                     "created"
                 }
                 Some(server) => {
-                    let lost: Vec<_> = server["stages"]
-                        .as_object()
-                        .into_iter()
-                        .flat_map(|stages| stages.keys())
+                    let StageNames { stages } = StageNames::deserialize(&server).unwrap_or_default();
+                    let lost: Vec<_> = stages
+                        .keys()
                         .filter(|stage| !definition.stages.contains_key(*stage))
                         .map(|stage| format!("`{stage}`"))
                         .collect();
@@ -188,7 +177,7 @@ impl Apply {
                     }
                     let is_same = differences(&server, definition).is_empty();
                     // Secrets may differ all the same, and only the server knows them.
-                    client.pipeline(name).change_to(text).map_err(failed)?;
+                    client.pipeline(name).change(&request).map_err(failed)?;
                     if is_same { "unchanged" } else { "changed" }
                 }
             };
@@ -196,7 +185,7 @@ impl Apply {
         }
         if self.prune {
             for status in client.pipelines()? {
-                if !wanted.iter().any(|wanted| wanted.definition.name == status.name) {
+                if !wanted.iter().any(|(definition, _)| definition.name == status.name) {
                     delete(client, &status.name, self.yes)?;
                     rows.push(json!({"pipeline": status.name, "result": "deleted"}));
                 }

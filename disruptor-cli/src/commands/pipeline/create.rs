@@ -55,7 +55,9 @@ impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, Failure> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
-            return client.create_from(&text).map_err(|error| Failure::from(error).in_document(&document));
+            return client
+                .create_from(&text)
+                .map_err(|error| Failure::from(error).in_document(&document, ""));
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
         let mut definition = Definition::new(self.name.unwrap_or_default());

@@ -6,6 +6,8 @@ mod create;
 use std::io::Write;
 
 use clap::{Subcommand, ValueEnum};
+use disruptor_client::api::StageCounts;
+use serde::Serialize;
 use serde_json::json;
 
 use crate::arguments::Shared;
@@ -17,6 +19,16 @@ const FIELDS: &[&str] = &["name", "state", "events", "stages", "problem"];
 
 const STAGES: &[&str] =
     &["name", "kind", "position", "lag", "handled", "withheld", "failed", "busy_for", "last_error"];
+
+const COUNTS: &[&str] = &["name", "passed", "filtered", "rejected", "dead", "expired", "uncounted"];
+
+/// A row with what became of the events before a stage's position.
+#[derive(Serialize)]
+struct Counts<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    counts: StageCounts,
+}
 
 const INPUTS: &[&str] = &["name", "kind", "state", "events", "address", "last_error"];
 
@@ -41,7 +53,7 @@ pub(crate) enum Pipeline {
     Graph {
         /// The pipeline's name
         name: String,
-        /// The form of the drawing
+        /// The format of the drawing
         #[arg(long = "as", value_name = "FORM", value_enum, default_value_t = Form::Text)]
         form: Form,
     },
@@ -55,7 +67,7 @@ pub(crate) enum Pipeline {
         /// The pipeline's name
         name: String,
     },
-    /// Let the stages of a pipeline go on
+    /// Resume the stages of a pipeline
     Start {
         /// The pipeline's name
         name: String,
@@ -77,7 +89,7 @@ pub(crate) enum Pipeline {
     },
 }
 
-/// The form of a drawing.
+/// The format of a drawing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
     /// For a terminal
@@ -113,6 +125,13 @@ impl Pipeline {
                 if !found.status.stages.is_empty() {
                     println!();
                     show(shared.output, &json!(found.status.stages), STAGES)?;
+                }
+                // Older servers send no counts.
+                let counted = found.status.stages.iter().filter(|it| it.counts != StageCounts::default());
+                let counts: Vec<_> = counted.map(|it| Counts { name: &it.name, counts: it.counts }).collect();
+                if !counts.is_empty() {
+                    println!();
+                    show(shared.output, &json!(counts), COUNTS)?;
                 }
                 if !found.status.inputs.is_empty() {
                     println!();

@@ -1,0 +1,39 @@
+//! `disruptor alerts`
+
+use clap::Args;
+use serde_json::json;
+
+use crate::arguments::Shared;
+use crate::client;
+use crate::failure::Failure;
+use crate::output::show;
+
+/// List the active alerts, the most severe first, with what to do about each
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  disruptor alerts
+  disruptor alerts orders -o json
+
+The exit code is 0 with and without alerts; `disruptor check` has the codes of a monitoring plugin.")]
+pub(crate) struct Alerts {
+    /// Only the alerts of this pipeline, and those of the server as a whole
+    pipeline: Option<String>,
+}
+
+impl Alerts {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        let client = client::connect(shared)?;
+        let mut alerts = client.alerts()?;
+        if let Some(name) = &self.pipeline {
+            alerts.retain(|alert| alert.pipeline.as_ref().is_none_or(|it| it == name));
+            if alerts.iter().all(|alert| alert.pipeline.is_none()) {
+                // A misspelt name must not look like a healthy pipeline.
+                client.pipeline(name).health()?;
+            }
+        }
+        if alerts.is_empty() {
+            anstream::eprintln!("no alerts");
+        }
+        show(shared.output, &json!(alerts), &["level", "kind", "pipeline", "stage", "since", "text", "help"])
+    }
+}

@@ -1,0 +1,39 @@
+//! The cluster of the server. Each call returns the cluster as that server sees it afterwards.
+
+use disruptor_api::{ClusterDetails, Seed, build};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::http::Call;
+use crate::pipeline::Pipeline;
+
+impl Client {
+    /// Returns the servers and the replicated pipelines of the cluster.
+    pub fn cluster(&self) -> Result<ClusterDetails, Error> {
+        self.http.json(&Call::new("GET /api/v1/cluster", &[]))
+    }
+
+    /// Makes this server join the cluster of the server with this gossip address, such as `10.0.0.2:7946`.
+    pub fn join_cluster(&self, seed: &str) -> Result<ClusterDetails, Error> {
+        let seed = serde_json::to_vec(&build!(Seed { seed: seed.to_owned() })).map_err(Error::data)?;
+        self.http.json(&Call::new("POST /api/v1/cluster/join", &[]).body("application/json", &seed))
+    }
+
+    /// Makes this server hand over its pipelines, and leave the cluster until it restarts.
+    pub fn leave_cluster(&self) -> Result<ClusterDetails, Error> {
+        self.http.json(&Call::new("POST /api/v1/cluster/leave", &[]))
+    }
+}
+
+impl Pipeline {
+    /// Promotes this server to leader of the pipeline. The current leader hands over, so nothing is lost.
+    pub fn promote(&self) -> Result<ClusterDetails, Error> {
+        self.client.http.json(&self.call("POST /api/v1/cluster/pipelines/{pipeline}/promote"))
+    }
+
+    /// Resumes a pipeline from this server's replica, after it has stopped because too few replicas are left
+    /// or because they differ. Events that only other replicas have leave the pipeline.
+    pub fn resolve(&self) -> Result<ClusterDetails, Error> {
+        self.client.http.json(&self.call("POST /api/v1/cluster/pipelines/{pipeline}/resolve"))
+    }
+}

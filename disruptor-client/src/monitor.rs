@@ -1,0 +1,62 @@
+//! Health, metrics, alerts and history.
+
+use disruptor_api::{Alert, Health, PipelineHistory, ServerHistory, Span};
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::http::Call;
+use crate::pipeline::Pipeline;
+
+impl Client {
+    /// Tells whether all pipelines accept events. This needs no token.
+    pub fn health(&self) -> Result<Health, Error> {
+        self.read_health(&Call::new("GET /health", &[]))
+    }
+
+    /// Returns the metrics of the server and all pipelines, in the text format of Prometheus.
+    pub fn metrics(&self) -> Result<String, Error> {
+        self.http.fetch(&Call::new("GET /metrics", &[]))
+    }
+
+    /// Returns the active alerts, the most severe first.
+    pub fn alerts(&self) -> Result<Vec<Alert>, Error> {
+        self.http.json(&Call::new("GET /api/v1/alerts", &[]))
+    }
+
+    /// Returns the metrics of all pipelines over the last hour or day, merged to at most `points` points.
+    pub fn history(&self, span: Span, points: Option<u64>) -> Result<ServerHistory, Error> {
+        self.http.json(&history(Call::new("GET /api/v1/history", &[]), span, points))
+    }
+
+    /// Reads a health, which comes with status 503 if something doesn't work.
+    fn read_health(&self, call: &Call<'_>) -> Result<Health, Error> {
+        let attempt = || {
+            let mut response = self.http.attempt_unchecked(call)?;
+            let text = self.http.text(&mut response)?;
+            serde_json::from_str(&text).map_err(|_| self.http.refusal(&response, &text))
+        };
+        self.http.repeat(attempt, true)
+    }
+}
+
+impl Pipeline {
+    /// Tells whether the pipeline accepts events and its stages run.
+    pub fn health(&self) -> Result<Health, Error> {
+        self.client.read_health(&self.call("GET /api/v1/disruptor/{pipeline}/health"))
+    }
+
+    /// Returns its metrics, in the text format of Prometheus.
+    pub fn metrics(&self) -> Result<String, Error> {
+        self.client.http.fetch(&self.call("GET /api/v1/disruptor/{pipeline}/metrics"))
+    }
+
+    /// Returns the metrics of each stage over the last hour or day, merged to at most `points` points.
+    pub fn history(&self, span: Span, points: Option<u64>) -> Result<PipelineHistory, Error> {
+        self.client.http.json(&history(self.call("GET /api/v1/disruptor/{pipeline}/history"), span, points))
+    }
+}
+
+fn history(call: Call<'_>, span: Span, points: Option<u64>) -> Call<'_> {
+    let span = serde_json::json!(span).as_str().map(str::to_owned);
+    call.query(&[("span", span), ("points", points.map(|points| points.to_string()))])
+}

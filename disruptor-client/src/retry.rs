@@ -1,0 +1,81 @@
+//! Retries, with exponential backoff and jitter.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
+use crate::http::{Call, Http, Settings};
+
+/// Jitter adds up to the same again, so a delay is at most a second.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(25))
+    .with_max_delay(Duration::from_millis(500))
+    .with_jitter()
+    .without_max_times();
+
+impl Http {
+    /// Retries for the time that the settings allow, unless the attempt could take effect twice.
+    pub(crate) fn repeat<T>(
+        &self,
+        mut attempt: impl FnMut() -> Result<T, Error>,
+        is_repeatable: bool,
+    ) -> Result<T, Error> {
+        let mut patience = Patience::default();
+        loop {
+            match attempt() {
+                Err(error) if is_repeatable || error.is_without_effect() => {
+                    patience.wait(&self.settings, error)?;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends a request, and reads its response. A connection that breaks meanwhile fails the attempt.
+    pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
+        self.repeat(|| self.text(&mut self.attempt(call)?), call.is_repeatable)
+    }
+
+    pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, Error> {
+        self.parse(self.fetch(call)?.as_bytes())
+    }
+}
+
+/// The state of the retries of one call.
+#[derive(Debug, Default)]
+pub(crate) struct Patience {
+    /// When the first error came, since the server was last reached.
+    begun: Option<Instant>,
+    /// Created at the first delay, because readers make a `Patience` for each event.
+    backoff: Option<ExponentialBackoff>,
+}
+
+impl Patience {
+    /// Waits before the next attempt. Returns the error if a retry can't help, or if the time is up.
+    pub(crate) fn wait(&mut self, settings: &Settings, error: Error) -> Result<(), Error> {
+        let begun = *self.begun.get_or_insert_with(Instant::now);
+        let left = settings.retry_for.saturating_sub(begun.elapsed());
+        if !error.is_temporary() || left.is_zero() {
+            return Err(error);
+        }
+        if let Some(call) = &settings.on_wait {
+            call(&error);
+        }
+        self.sleep(error.retry_after().unwrap_or_default(), left);
+        Ok(())
+    }
+
+    /// Waits for the next delay of the backoff, within these bounds.
+    pub(crate) fn sleep(&mut self, min: Duration, max: Duration) {
+        let delay = self.backoff.get_or_insert_with(|| BACKOFF.build()).next().unwrap_or_default();
+        thread::sleep(delay.max(min).min(max));
+    }
+
+    /// The server was reached, so the time for retries starts over.
+    pub(crate) fn renew(&mut self) {
+        self.begun = None;
+    }
+}
