@@ -6,7 +6,6 @@
 //! | `flow` | the order of the stages, read from the arrow language and checked |
 //! | `kinds` | what definitions can use |
 //! | `worker` | the thread of a stage: batches, repetitions, positions |
-//! | `jq`, `recursion`, `simple` | jq filters: what they may do, and a quick way for common ones |
 //! | `examples` | tries the examples of a definition |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
@@ -14,12 +13,9 @@
 mod definition;
 mod examples;
 mod flow;
-pub(crate) mod jq;
 mod kinds;
-mod recursion;
 mod released;
 mod running;
-pub(crate) mod simple;
 mod topology;
 mod worker;
 

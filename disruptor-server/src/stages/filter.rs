@@ -56,10 +56,7 @@ impl Handler for Pure {
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.view.pass(event) {
-            Passage::Passed if self.view.is_json() => Ok(Taken::Passed),
-            Passage::Passed => Err(Failure::Event(
-                "the map's result is not JSON: it has NaN, bytes, or keys that aren't texts".to_owned(),
-            )),
+            Passage::Passed => Ok(Taken::Passed),
             Passage::Stopped(_) => Ok(Taken::Stopped),
             Passage::Failed(_, reason) => Err(Failure::Event(reason)),
         }

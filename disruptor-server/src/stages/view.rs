@@ -1,14 +1,12 @@
 //! What the filters and maps of a pipeline make of an event.
 
+use std::mem;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use disruptor_api::Problem;
 use disruptor_engine::{ConsumeError, Consumer, Event, Sequence};
-use jaq_json::Val;
-use serde::de::IgnoredAny;
-
-use crate::pipeline::jq::{Program, is_deep, parse, with_room, write};
-use crate::pipeline::simple::Simple;
+use disruptor_filter::{CompileError, Metadata, Program};
 
 /// A filter or a map.
 #[derive(Clone, Debug)]
@@ -16,30 +14,26 @@ pub(crate) struct PureStage {
     name: String,
     program: Arc<Program>,
     pub(crate) is_map: bool,
-    /// A quicker form of a filter, if it has one.
-    simple: Option<Arc<Simple>>,
 }
 
 impl PureStage {
     pub(super) fn compile(name: &str, text: &str, is_map: bool) -> Result<Self, Vec<Problem>> {
-        let program = Arc::new(Program::compile(text)?);
-        let simple = if is_map { None } else { Simple::read(text).map(Arc::new) };
-        Ok(Self { name: name.to_owned(), program, is_map, simple })
+        let problem = |CompileError { message, help, offset, .. }| {
+            help.into_iter().fold(Problem::new(message).offset(offset), Problem::help)
+        };
+        let program =
+            Program::compile(text).map_err(|errors| Vec::from_iter(errors.into_iter().map(problem)))?;
+        Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map })
     }
 
-    /// Returns the data as later stages get it, or `None` if the event doesn't pass.
-    fn apply(&self, event: &Event<'_>, data: Val) -> Result<Option<Val>, String> {
-        // A map changes its input in place if nobody else has it.
-        let kept = if self.is_map { Val::Null } else { data.clone() };
-        let mut results = self.program.run(event, data);
-        let Some(result) = results.next().transpose()? else { return Ok(None) };
-        if !self.is_map {
-            return Ok((!matches!(result, Val::Null | Val::Bool(false))).then_some(kept));
+    fn metadata<'e>(&self, event: &'e Event<'_>) -> Metadata<'e> {
+        let mut metadata = Metadata::default();
+        if self.program.uses_metadata() {
+            metadata.sequence = event.sequence;
+            metadata.time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+            (metadata.key, metadata.kind, metadata.id) = (event.key(), event.kind(), event.id());
         }
-        match results.next() {
-            None => Ok(Some(result)),
-            Some(_) => Err("the map has several results for one event; put them in brackets".to_owned()),
-        }
+        metadata
     }
 }
 
@@ -60,12 +54,14 @@ pub(crate) struct View {
     stages: Vec<PureStage>,
     has_maps: bool,
     /// The data of the last event, if a map has changed it.
-    data: Vec<u8>,
+    data: String,
+    /// Where a map writes while it reads `data`.
+    spare: String,
 }
 
 impl View {
     pub(crate) fn new(stages: Vec<PureStage>) -> Self {
-        Self { has_maps: stages.iter().any(|stage| stage.is_map), stages, data: Vec::new() }
+        Self { has_maps: stages.iter().any(|stage| stage.is_map), stages, ..Self::default() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -79,55 +75,32 @@ impl View {
 
     /// Sends an event through all stages. [`see`](Self::see) then returns it as it is behind them.
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
-        if self.stages.is_empty() {
-            return Passage::Passed;
-        }
-        if let Some(passage) = self.pass_quickly(event.payload()) {
-            return passage;
-        }
-        if self.stages.iter().any(|stage| stage.program.is_deep()) || is_deep(event.payload()) {
-            with_room(|| self.pass_slowly(event))
-        } else {
-            self.pass_slowly(event)
-        }
-    }
-
-    fn pass_slowly(&mut self, event: &Event<'_>) -> Passage {
-        let mut data = match parse(event.payload()) {
-            Ok(data) => data,
-            Err(error) => return Passage::Failed(0, error),
-        };
+        // Each stage reads the JSON that the last map wrote, exactly as the stage's own thread did.
+        let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
-            match stage.apply(event, data) {
-                Ok(Some(next)) => data = next,
-                Ok(None) => return Passage::Stopped(index),
-                Err(error) => return Passage::Failed(index, error),
+            let data = if is_mapped { self.data.as_bytes() } else { event.payload() };
+            let (program, metadata) = (&stage.program, &stage.metadata(event));
+            let passes = if stage.is_map {
+                program.map(data, metadata, &mut self.spare)
+            } else {
+                program.passes(data, metadata)
+            };
+            match passes {
+                Ok(true) if stage.is_map => {
+                    mem::swap(&mut self.data, &mut self.spare);
+                    is_mapped = true;
+                }
+                Ok(true) => {}
+                Ok(false) => return Passage::Stopped(index),
+                Err(error) => return Passage::Failed(index, error.to_string()),
             }
-        }
-        if self.has_maps {
-            write(&data, &mut self.data);
         }
         Passage::Passed
     }
 
-    /// Does the same if all stages are simple filters, and if these can decide.
-    fn pass_quickly(&self, data: &[u8]) -> Option<Passage> {
-        for (index, stage) in self.stages.iter().enumerate() {
-            if !stage.simple.as_ref()?.passes(data)? {
-                return Some(Passage::Stopped(index));
-            }
-        }
-        Some(Passage::Passed)
-    }
-
-    /// Whether the data that a map has written is JSON. jq also knows values that JSON doesn't have.
-    pub(crate) fn is_json(&self) -> bool {
-        !self.has_maps || serde_json::from_slice::<IgnoredAny>(&self.data).is_ok()
-    }
-
     /// Returns the event that has just passed, with the data that the maps have given it.
     pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
-        if self.has_maps { event.with_payload(&self.data) } else { event }
+        if self.has_maps { event.with_payload(self.data.as_bytes()) } else { event }
     }
 }
 

@@ -131,10 +131,7 @@ fn an_event_that_a_filter_cannot_handle_becomes_a_dead_letter() {
             .read(0, |letter| reasons.push((letter.event.sequence, letter.reason.to_owned())))
             .expect("readable");
         assert_eq!(reasons.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [1, 2]);
-        assert!(
-            reasons[0].1.contains("not JSON") && reasons[1].1.contains("cannot calculate"),
-            "{reasons:?}"
-        );
+        assert!(reasons[0].1.contains("not JSON") && reasons[1].1.contains("cannot be added"), "{reasons:?}");
         assert_eq!(pipeline.status().stages[0].failed, 2);
     });
 }

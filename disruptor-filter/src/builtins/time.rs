@@ -1,0 +1,90 @@
+//! Builtins for dates. A broken-down time is an array of the fields of [`Time`].
+
+use super::calendar::Time;
+use super::strings::both;
+use super::{Table, strftime, strptime};
+use crate::operators::Outcome;
+use crate::value::Value;
+
+pub(super) const TABLE: Table = &[
+    ("gmtime", 0, |input, _| {
+        let seconds = input.as_f64().ok_or("gmtime() requires numeric inputs")?;
+        Ok(fields(&at(seconds)?, seconds - seconds.floor()).into())
+    }),
+    ("mktime", 0, |input, _| {
+        let fields = input.as_array().ok_or("mktime requires array inputs")?;
+        seconds(&from_fields(fields).ok_or("mktime requires parsed datetime inputs")?)
+    }),
+    ("strftime", 1, |input, pattern| {
+        let wrong = "strftime/1 requires parsed datetime inputs";
+        let time = match input.as_f64() {
+            Some(seconds) => Some(at(seconds)?),
+            None => from_fields(input.as_array().ok_or(wrong)?).and_then(|time| Time::at(time.seconds())),
+        };
+        let pattern = pattern[0].as_str().ok_or("strftime/1 requires a string format")?;
+        Ok(strftime::format(&time.ok_or(wrong)?, pattern).into())
+    }),
+    ("strptime", 1, |input, pattern| {
+        let (text, pattern) = both(&input, pattern, NO_STRINGS)?;
+        let (time, rest) = parse(text, pattern)?;
+        let rest = (!rest.is_empty()).then(|| rest.to_owned().into());
+        Ok(fields(&time, 0.0).into_iter().chain(rest).collect())
+    }),
+    ("fromdate", 0, |input, _| {
+        let text = input.as_str().ok_or(NO_STRINGS)?;
+        match parse(text, "%Y-%m-%dT%H:%M:%SZ") {
+            Ok((time, _)) => seconds(&time),
+            Err(error) => rfc_3339(text).map(Value::Double).ok_or(error),
+        }
+    }),
+];
+
+const NO_STRINGS: &str = "strptime/1 requires string inputs and arguments";
+
+fn at(seconds: f64) -> Result<Time, String> {
+    let time = if seconds.is_nan() { None } else { Time::at(seconds as i64) };
+    Ok(time.ok_or("error converting number of seconds since epoch to datetime")?)
+}
+
+/// C reports failure as -1, and so jq can't tell the last seconds of 1969 from it.
+fn seconds<'a>(time: &Time) -> Outcome<'a> {
+    match time.seconds() {
+        -2 => Err("mktime not supported on this platform".to_owned()),
+        seconds if seconds == -1 || Time::at(seconds).is_none() => {
+            Err("invalid gmtime representation".to_owned())
+        }
+        seconds => Ok((seconds as f64).into()),
+    }
+}
+
+fn fields<'a>(time: &Time, fraction: f64) -> Vec<Value<'a>> {
+    let Time { year, month, day, hour, minute, second, weekday, yearday } = *time;
+    let mut fields = [year, month, day, hour, minute, second, weekday, yearday].map(|field| field as f64);
+    fields[5] += fraction;
+    fields.map(Value::Double).into()
+}
+
+fn from_fields(given: &[Value<'_>]) -> Option<Time> {
+    let mut fields = [1900, 0, 0, 0, 0, 0, 0, 0];
+    for (field, value) in fields.iter_mut().zip(given) {
+        *field = (value.as_f64().filter(|number| !number.is_nan())? as i32).into();
+    }
+    let [year, month, day, hour, minute, second, weekday, yearday] = fields;
+    Some(Time { year, month, day, hour, minute, second, weekday, yearday })
+}
+
+fn parse<'t>(text: &'t str, pattern: &str) -> Result<(Time, &'t str), String> {
+    let parsed = strptime::parse(text, pattern);
+    let parsed = parsed.filter(|(_, rest)| rest.is_empty() || rest.starts_with(strptime::is_space));
+    parsed.ok_or_else(|| format!("date \"{text}\" does not match format \"{pattern}\""))
+}
+
+/// An extension: jq's `fromdate` fails on a fraction of a second and on an offset, which most events have.
+fn rfc_3339(text: &str) -> Option<f64> {
+    let text = text.to_ascii_uppercase();
+    let (time, rest) = ["%FT%T", "%F %T"].into_iter().find_map(|pattern| strptime::parse(&text, pattern))?;
+    let digits = rest.strip_prefix('.').map_or(0, |it| 1 + it.bytes().take_while(u8::is_ascii_digit).count());
+    let fraction = if digits == 0 { 0.0 } else { rest[..digits].parse().ok()? };
+    let (offset, rest) = strptime::offset(&rest[digits..])?;
+    rest.is_empty().then(|| (time.seconds() - offset) as f64 + fraction)
+}

@@ -1,0 +1,97 @@
+//! Assignments. All paths refer to the input as it was before the first change.
+
+use std::mem;
+
+use super::bind::Scope;
+use super::trail::Tracked;
+use super::{Flow, Machine, Stop};
+use crate::operators::Operator;
+use crate::paths;
+use crate::tree::Id;
+use crate::value::Value;
+
+impl<'a> Machine<'_, 'a> {
+    /// Calls `each` with every path that a node selects in `input`.
+    pub(super) fn paths(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: &Value<'a>,
+        each: &mut dyn FnMut(Vec<Value<'a>>) -> Flow<'a>,
+    ) -> Flow<'a> {
+        self.eval(id, scope, input.clone(), Tracked::new(input), &mut |found, trail| {
+            each(trail.into_path(&found)?)
+        })
+    }
+
+    /// Finds the paths first, so that nothing shares `root` while it changes.
+    fn change(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        mut root: Value<'a>,
+        mut change: impl FnMut(&mut Value<'a>, Vec<Value<'a>>) -> Flow<'a>,
+    ) -> Flow<'a, Value<'a>> {
+        let mut paths = Vec::new();
+        let search = self.paths(id, scope, &root, &mut |path| {
+            paths.push(path);
+            Ok(())
+        });
+        paths.into_iter().try_for_each(|path| change(&mut root, path))?;
+        search.map(|()| root)
+    }
+
+    pub(super) fn assign(
+        &self,
+        path: Id,
+        operator: Option<Operator>,
+        value: &Value<'a>,
+        scope: Scope<'_, 'a>,
+        root: Value<'a>,
+    ) -> Flow<'a, Value<'a>> {
+        self.change(path, scope, root, |root, path| match operator {
+            None => Ok(paths::set(root, &path, value.clone())?),
+            Some(operator) => replace(root, &path, |old| Ok(operator.apply(old, value)?)),
+        })
+    }
+
+    /// The first result of `update` replaces each value. Those without a result are deleted at the end.
+    pub(super) fn update(
+        &self,
+        path: Id,
+        update: Id,
+        scope: Scope<'_, 'a>,
+        root: Value<'a>,
+    ) -> Flow<'a, Value<'a>> {
+        let (update, its_scope) = self.resolve(update, scope);
+        let mut doomed = Vec::new();
+        let root = self.change(path, scope, root, |root, path| {
+            if self.tree.is_single[update] {
+                return replace(root, &path, |old| self.value(update, its_scope, old));
+            }
+            let mut first = None;
+            let flow = self.eval(update, its_scope, paths::get(root, &path)?, (), &mut |new, ()| {
+                first = Some(new);
+                Err(Stop::Enough)
+            });
+            match first {
+                Some(new) => Ok(paths::set(root, &path, new)?),
+                None => flow.map(|()| doomed.push(path.into())),
+            }
+        })?;
+        Ok(paths::delete(root, &doomed)?)
+    }
+}
+
+fn replace<'a>(
+    root: &mut Value<'a>,
+    path: &[Value<'a>],
+    new: impl FnOnce(Value<'a>) -> Flow<'a, Value<'a>>,
+) -> Flow<'a> {
+    if let Some(place) = paths::existing_at(root, path) {
+        *place = new(mem::take(place))?;
+        return Ok(());
+    }
+    let new = new(paths::get(root, path)?)?;
+    Ok(paths::set(root, path, new)?)
+}

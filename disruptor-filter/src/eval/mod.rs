@@ -1,0 +1,393 @@
+//! The evaluator. A node hands each of its results to a callback, so results are lazy, and bindings live on
+//! the stack.
+//!
+//! The input is moved wherever only one result can follow. That keeps containers unshared, so that
+//! `reduce .[] as $x ({}; .[$x.id] = $x)` changes its object in place.
+
+mod assign;
+mod bind;
+mod control;
+mod trail;
+
+use std::cell::Cell;
+use std::slice;
+
+use self::bind::{Binding, Scope, Slot, lookup};
+use self::trail::Trail;
+use crate::limits::{Budget, Exceeded};
+use crate::paths::{index, index_error, iteration_error, key_error, try_index};
+use crate::tree::{Id, MAX_ARGUMENTS, Native, Node, Tree};
+use crate::value::{Map, Value};
+
+/// Why a node yields no more results.
+#[derive(Debug)]
+pub(crate) enum Stop<'a> {
+    /// What `try` catches. As in jq, `break` is one of these.
+    Error(Value<'a>),
+    /// Whoever receives the results has enough.
+    Enough,
+    Exceeded(Exceeded),
+}
+
+impl From<String> for Stop<'_> {
+    fn from(message: String) -> Self {
+        Self::Error(message.into())
+    }
+}
+
+impl From<Exceeded> for Stop<'_> {
+    fn from(limit: Exceeded) -> Self {
+        Self::Exceeded(limit)
+    }
+}
+
+pub(crate) type Flow<'a, T = ()> = Result<T, Stop<'a>>;
+
+/// Receives results.
+type Out<'o, 'a, T> = &'o mut dyn FnMut(Value<'a>, T) -> Flow<'a>;
+
+/// One run of a filter on one event.
+pub(crate) struct Machine<'m, 'a> {
+    pub(crate) tree: &'a Tree,
+    pub(crate) budget: &'m Budget,
+    pub(crate) metadata: &'m dyn Fn(usize) -> Value<'a>,
+    /// The values of [`Node::Field`], on the fast path.
+    pub(crate) fields: Option<&'m [Value<'a>]>,
+    /// The number of labels so far.
+    pub(crate) labels: Cell<usize>,
+}
+
+impl<'a> Machine<'_, 'a> {
+    pub(crate) fn run(&self, root: Id, input: Value<'a>, out: Out<'_, 'a, ()>) -> Flow<'a> {
+        if self.tree.is_single[root] {
+            return out(self.value(root, None, input)?, ());
+        }
+        self.eval(root, None, input, (), out)
+    }
+
+    fn eval<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+        out: Out<'_, 'a, T>,
+    ) -> Flow<'a> {
+        self.budget.enter()?;
+        let flow = self.dispatch(id, scope, input, trail, out);
+        self.budget.leave();
+        flow
+    }
+
+    fn dispatch<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+        out: Out<'_, 'a, T>,
+    ) -> Flow<'a> {
+        match &self.tree.nodes[id] {
+            Node::Identity => out(input, trail),
+            Node::Constant(_) | Node::Variable(_) | Node::Metadata(_) | Node::Field { .. } => {
+                out(self.value_of(id, scope, &input)?, trail)
+            }
+            &Node::Index { target, key, is_optional } => {
+                self.with(key, scope, input, trail, |key, input, trail| {
+                    self.then(target, scope, input, trail, |parent, trail| {
+                        trail.check(&parent, Some(&key))?;
+                        let Some(child) = try_index(&parent, &key) else {
+                            return if is_optional { Ok(()) } else { Err(index_error(&parent, &key).into()) };
+                        };
+                        let trail = trail.follow(&parent, slice::from_ref(&key), &child);
+                        drop(parent);
+                        out(child, trail)
+                    })
+                })
+            }
+            &Node::Iterate { target, is_optional } => {
+                self.then(target, scope, input, trail, |parent, trail| {
+                    trail.check(&parent, None)?;
+                    if parent.children().is_none() && !is_optional {
+                        return Err(iteration_error(&parent).into());
+                    }
+                    (0..).map_while(|position| parent.entry(position)).try_for_each(|(key, child)| {
+                        out(child.clone(), trail.clone().follow(&parent, &[key], child))
+                    })
+                })
+            }
+            &Node::Array(items) => out(self.collect(items, scope, input, trail.clone())?.into(), trail),
+            Node::Object(members) => {
+                let object = Map::with_capacity_and_hasher(members.len(), Default::default());
+                self.object(members, scope, input, object, &mut |object, ()| out(object, trail.clone()))
+            }
+            &Node::Pipe(left, right) => self
+                .then(left, scope, input, trail, |value, trail| self.eval(right, scope, value, trail, out)),
+            Node::Comma(parts) => {
+                parts.iter().try_for_each(|part| self.eval(*part, scope, input.clone(), trail.clone(), out))
+            }
+            &Node::Binary(operator, left, right) => {
+                self.with(right, scope, input, trail, |right, input, trail| {
+                    self.then(left, scope, input, (), |left, ()| {
+                        out(operator.apply(left, &right)?, trail.clone())
+                    })
+                })
+            }
+            &Node::Alternative(first, second) => {
+                let mut is_found = false;
+                self.eval(first, scope, input.clone(), trail.clone(), &mut |value, trail| {
+                    is_found |= value.is_true();
+                    if value.is_true() { out(value, trail) } else { Ok(()) }
+                })?;
+                if is_found { Ok(()) } else { self.eval(second, scope, input, trail, out) }
+            }
+            &Node::If { condition, then, otherwise } => {
+                self.with(condition, scope, input, trail, |condition, input, trail| {
+                    self.eval(if condition.is_true() { then } else { otherwise }, scope, input, trail, out)
+                })
+            }
+            &Node::Try { body, handler } => {
+                // What fails behind the `try` comes back through it, and must not be caught.
+                let mut is_downstream = false;
+                let flow = self.eval(body, scope, input, trail.clone(), &mut |value, trail| {
+                    let flow = out(value, trail);
+                    is_downstream = flow.is_err();
+                    flow
+                });
+                match flow {
+                    Err(Stop::Error(error)) if !is_downstream => {
+                        handler.map_or(Ok(()), |handler| self.eval(handler, scope, error, trail, out))
+                    }
+                    flow => flow,
+                }
+            }
+            &Node::Assign { path, operator, value } => {
+                self.with(value, scope, input, trail, |value, input, trail| {
+                    out(self.assign(path, operator, &value, scope, input)?, trail)
+                })
+            }
+            &Node::Update { path, update } => out(self.update(path, update, scope, input)?, trail),
+            Node::Bind { source, patterns, body } => {
+                self.with(*source, scope, input, trail, |value, input, trail| {
+                    self.bind(patterns, scope, value, (input, trail), &mut |scope, (input, trail)| {
+                        self.eval(*body, scope, input, trail, out)
+                    })
+                })
+            }
+            Node::Fold { source, patterns, start, update, extract } => {
+                self.eval(*start, scope, input.clone(), trail, &mut |mut state, trail| {
+                    self.eval(*source, scope, input.clone(), trail.clone(), &mut |item, trail| {
+                        self.bind(patterns, scope, item, (Value::Null, trail), &mut |scope, (_, trail)| {
+                            self.fold(*update, *extract, scope, &mut state, trail, out)
+                        })
+                    })?;
+                    if extract.is_none() { out(state, trail) } else { Ok(()) }
+                })
+            }
+            &Node::Label(body) => self.label(body, scope, input, trail, out),
+            Node::Argument(_) => {
+                let (filter, scope) = self.resolve(id, scope);
+                self.eval(filter, scope, input, trail, out)
+            }
+            Node::Call { function, hidden, arguments, is_recursive } => {
+                if *is_recursive {
+                    self.budget.step()?;
+                }
+                let body = self.tree.functions[*function].expect("the filter has compiled");
+                let defined = hidden.and_then(|count| (0..count).fold(scope, |scope, _| scope?.outer));
+                self.call(arguments, scope, defined, |scope| self.eval(body, scope, input, trail, out))
+            }
+            Node::Native(native, arguments) => {
+                let values = &mut [const { Value::Null }; MAX_ARGUMENTS][..arguments.len()];
+                self.native(*native, arguments, values, scope, input, &mut |value, ()| {
+                    out(value, trail.clone())
+                })
+            }
+            Node::Control(control, arguments) => self.control(*control, arguments, scope, input, trail, out),
+        }
+    }
+
+    /// Follows filter arguments to the node that the caller wrote.
+    fn resolve<'s>(&self, mut id: Id, mut scope: Scope<'s, 'a>) -> (Id, Scope<'s, 'a>) {
+        while let Node::Argument(depth) = self.tree.nodes[id]
+            && let Slot::Filter(body, outer) = lookup(scope, depth)
+        {
+            (id, scope) = (*body, *outer);
+        }
+        (id, scope)
+    }
+
+    /// Returns the result of a node that [has exactly one](Tree::is_single).
+    fn single<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+    ) -> Flow<'a, (Value<'a>, T)> {
+        let mut result = None;
+        self.eval(id, scope, input, trail, &mut |value, trail| {
+            result = Some((value, trail));
+            Ok(())
+        })?;
+        Ok(result.expect("the node has one result"))
+    }
+
+    /// Does the same without a trail, and consumes the input.
+    fn value(&self, id: Id, scope: Scope<'_, 'a>, input: Value<'a>) -> Flow<'a, Value<'a>> {
+        // Null has nothing to change in place. It is the input on the fast path.
+        if input.is_null() {
+            return self.value_of(id, scope, &input);
+        }
+        Ok(self.single(id, scope, input, ())?.0)
+    }
+
+    /// Does the same with a borrowed input. The commonest nodes need no callback here.
+    fn value_of(&self, id: Id, scope: Scope<'_, 'a>, input: &Value<'a>) -> Flow<'a, Value<'a>> {
+        let inner = |id| {
+            self.budget.enter()?;
+            let value = self.value_of(id, scope, input);
+            self.budget.leave();
+            value
+        };
+        Ok(match self.tree.nodes[id] {
+            Node::Identity => input.clone(),
+            Node::Constant(ref constant) => constant.value(),
+            Node::Metadata(which) => (self.metadata)(which),
+            Node::Variable(depth) => lookup(scope, depth).value(),
+            Node::Field { slot, key } => match self.fields {
+                Some(fields) => fields[slot].clone(),
+                None => index(input, &inner(key)?)?,
+            },
+            Node::Index { target, key, .. } => {
+                let key = inner(key)?;
+                index(&inner(target)?, &key)?
+            }
+            Node::Binary(operator, left, right) => {
+                let right = inner(right)?;
+                operator.apply(inner(left)?, &right)?
+            }
+            Node::If { condition, then, otherwise } => {
+                inner(if inner(condition)?.is_true() { then } else { otherwise })?
+            }
+            _ => self.single(id, scope, input.clone(), ())?.0,
+        })
+    }
+
+    /// As [`eval`](Self::eval), but a node with one result is off the stack before `next` runs.
+    #[inline]
+    fn then<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+        mut next: impl FnMut(Value<'a>, T) -> Flow<'a>,
+    ) -> Flow<'a> {
+        let (value, trail) = match self.tree.nodes[id] {
+            Node::Identity => (input, trail),
+            _ if self.tree.is_single[id] => self.single(id, scope, input, trail)?,
+            _ => return self.eval(id, scope, input, trail, &mut next),
+        };
+        next(value, trail)
+    }
+
+    /// Evaluates an operand, which leaves no trail, and calls `next` with each result and the input.
+    #[inline]
+    fn with<T: Clone>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        rest: T,
+        mut next: impl FnMut(Value<'a>, Value<'a>, T) -> Flow<'a>,
+    ) -> Flow<'a> {
+        let (id, scope) = self.resolve(id, scope);
+        if self.tree.is_single[id] {
+            return next(self.value_of(id, scope, &input)?, input, rest);
+        }
+        self.eval(id, scope, input.clone(), (), &mut |value, ()| next(value, input.clone(), rest.clone()))
+    }
+
+    fn collect<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+    ) -> Flow<'a, Vec<Value<'a>>> {
+        let mut items = Vec::new();
+        self.eval(id, scope, input, trail, &mut |item, _| {
+            items.push(item);
+            Ok(())
+        })?;
+        Ok(items)
+    }
+
+    /// Adds `members` to `object`, in every combination of their results.
+    fn object(
+        &self,
+        mut members: &[(Id, Option<Id>)],
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        mut object: Map<'a>,
+        out: Out<'_, 'a, ()>,
+    ) -> Flow<'a> {
+        let name = |key: &Value<'a>| key.as_str().cloned().ok_or_else(|| key_error(key));
+        while let [(key, value), rest @ ..] = members {
+            let Some(value) = value.filter(|value| self.tree.is_single[*key] && self.tree.is_single[*value])
+            else {
+                return self.eval(*key, scope, input.clone(), (), &mut |key, ()| {
+                    let mut add = |value, ()| {
+                        let mut object = object.clone();
+                        object.insert(name(&key)?, value);
+                        self.object(rest, scope, input.clone(), object, out)
+                    };
+                    match value {
+                        Some(value) => self.eval(*value, scope, input.clone(), (), &mut add),
+                        None => add(index(&input, &key)?, ()),
+                    }
+                });
+            };
+            let (key, value) = (self.value_of(*key, scope, &input)?, self.value_of(value, scope, &input)?);
+            object.insert(name(&key)?, value);
+            members = rest;
+        }
+        drop(input);
+        out(object.into(), ())
+    }
+
+    /// Evaluates `arguments` into `values`, the last one first, and calls the builtin.
+    fn native(
+        &self,
+        native: Native,
+        arguments: &[Id],
+        values: &mut [Value<'a>],
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        out: Out<'_, 'a, ()>,
+    ) -> Flow<'a> {
+        let Some((last, rest)) = arguments.split_last() else { return out(native(input, values)?, ()) };
+        self.with(*last, scope, input, (), |value, input, ()| {
+            values[rest.len()] = value;
+            self.native(native, rest, values, scope, input, out)
+        })
+    }
+
+    /// Binds the arguments of a call, which run in the caller's scope, on top of `scope`.
+    fn call(
+        &self,
+        arguments: &[Id],
+        caller: Scope<'_, 'a>,
+        scope: Scope<'_, 'a>,
+        body: impl FnOnce(Scope<'_, 'a>) -> Flow<'a>,
+    ) -> Flow<'a> {
+        let Some((first, rest)) = arguments.split_first() else { return body(scope) };
+        let (filter, its_scope) = self.resolve(*first, caller);
+        let binding = Binding { slot: Slot::Filter(filter, its_scope), outer: scope };
+        self.budget.enter()?;
+        let flow = self.call(rest, caller, Some(&binding), body);
+        self.budget.leave();
+        flow
+    }
+}

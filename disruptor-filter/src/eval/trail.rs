@@ -1,0 +1,64 @@
+//! Tracks where in the input a value comes from, for `path`, `del` and the left side of assignments.
+
+use crate::json::abbreviated;
+use crate::value::Value;
+
+/// Accompanies each value through the evaluator. `()` tracks nothing, and costs nothing.
+pub(super) trait Trail<'a>: Clone {
+    /// Fails if `value` was computed, and so has no path that `key`, or without one `.[]`, could extend.
+    fn check(&self, value: &Value<'a>, key: Option<&Value<'a>>) -> Result<(), String>;
+
+    /// Goes from `parent` to `child`.
+    fn follow(self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self;
+}
+
+impl<'a> Trail<'a> for () {
+    #[inline]
+    fn check(&self, _: &Value<'a>, _: Option<&Value<'a>>) -> Result<(), String> {
+        Ok(())
+    }
+
+    #[inline]
+    fn follow(self, _: &Value<'a>, _: &[Value<'a>], _: &Value<'a>) {}
+}
+
+#[derive(Clone)]
+pub(super) struct Tracked<'a> {
+    path: Vec<Value<'a>>,
+    /// What the input has at `path`. As in jq, a value has that path if it is this very one.
+    found: Value<'a>,
+}
+
+impl<'a> Tracked<'a> {
+    pub(super) fn new(root: &Value<'a>) -> Self {
+        Self { path: Vec::new(), found: root.clone() }
+    }
+
+    pub(super) fn into_path(self, result: &Value<'a>) -> Result<Vec<Value<'a>>, String> {
+        if result.is_identical(&self.found) {
+            return Ok(self.path);
+        }
+        Err(format!("Invalid path expression with result {}", abbreviated(result)))
+    }
+}
+
+impl<'a> Trail<'a> for Tracked<'a> {
+    fn check(&self, value: &Value<'a>, key: Option<&Value<'a>>) -> Result<(), String> {
+        if value.is_identical(&self.found) {
+            return Ok(());
+        }
+        let attempt = match key {
+            Some(key) => format!("access element {} of", abbreviated(key)),
+            None => "iterate through".to_owned(),
+        };
+        Err(format!("Invalid path expression near attempt to {attempt} {}", abbreviated(value)))
+    }
+
+    fn follow(mut self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self {
+        if parent.is_identical(&self.found) {
+            self.path.extend_from_slice(keys);
+            self.found = child.clone();
+        }
+        self
+    }
+}

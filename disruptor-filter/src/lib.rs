@@ -1,0 +1,34 @@
+//! [jq](https://jqlang.org/manual/) filters for events, with the results of jq 1.8.
+//!
+//! A filter is a function of its event: it has no clock, environment or further input, and its limits count
+//! steps rather than time. So anybody can apply it again, and get the same result.
+//!
+//! ```
+//! use disruptor_filter::{Metadata, Program};
+//!
+//! let event = br#"{"quantity": 5, "user": {"name": "Ada", "card": "4111"}}"#;
+//! let large = Program::compile(".quantity > 3").expect("a valid filter");
+//! assert!(large.passes(event, &Metadata::default())?);
+//!
+//! let hide = Program::compile("del(.user.card)").expect("a valid filter");
+//! let mut result = String::new();
+//! hide.map(event, &Metadata::default(), &mut result)?;
+//! assert_eq!(result, r#"{"quantity":5,"user":{"name":"Ada"}}"#);
+//! # Ok::<(), disruptor_filter::Error>(())
+//! ```
+
+mod builtins;
+mod eval;
+mod fields;
+mod json;
+mod limits;
+mod number;
+mod operators;
+mod paths;
+mod program;
+mod syntax;
+mod tree;
+mod value;
+
+pub use program::{Error, Metadata, Program};
+pub use syntax::CompileError;

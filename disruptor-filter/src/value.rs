@@ -1,0 +1,347 @@
+//! JSON values, and their order.
+//!
+//! Strings and numbers borrow from the event or the filter. Containers are shared until somebody changes
+//! them, and change in place if nobody else has them.
+
+use std::borrow::{Borrow, Cow};
+use std::cmp::Ordering;
+use std::hash::{Hash, Hasher};
+use std::mem;
+use std::ops::{Deref, DerefMut, Range};
+use std::rc::Rc;
+
+use crate::limits::deeper;
+use crate::number::{self, Parsed};
+
+/// Members in the order of their insertion.
+pub(crate) type Map<'a> = indexmap::IndexMap<Str<'a>, Value<'a>, foldhash::fast::RandomState>;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Value<'a> {
+    #[default]
+    Null,
+    Bool(bool),
+    /// The result of arithmetic.
+    Double(f64),
+    /// A number as it was written.
+    Literal(Str<'a>),
+    String(Str<'a>),
+    Array(Shared<Vec<Value<'a>>>),
+    Object(Shared<Map<'a>>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Str<'a> {
+    Borrowed(&'a str),
+    Owned(Rc<String>),
+}
+
+impl Str<'_> {
+    pub(crate) fn slice(&self, range: Range<usize>) -> Self {
+        match self {
+            Self::Borrowed(text) => Self::Borrowed(&text[range]),
+            Self::Owned(text) => text[range].to_owned().into(),
+        }
+    }
+
+    pub(crate) fn into_string(self) -> String {
+        match self {
+            Self::Borrowed(text) => text.to_owned(),
+            Self::Owned(text) => Rc::unwrap_or_clone(text),
+        }
+    }
+}
+
+impl Deref for Str<'_> {
+    type Target = str;
+
+    #[inline]
+    fn deref(&self) -> &str {
+        match self {
+            Self::Borrowed(text) => text,
+            Self::Owned(text) => text,
+        }
+    }
+}
+
+impl Borrow<str> for Str<'_> {
+    fn borrow(&self) -> &str {
+        self
+    }
+}
+
+impl Hash for Str<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (**self).hash(state);
+    }
+}
+
+impl PartialEq for Str<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl Eq for Str<'_> {}
+
+impl From<String> for Str<'_> {
+    fn from(text: String) -> Self {
+        Self::Owned(Rc::new(text))
+    }
+}
+
+/// The contents of a container. Mutable access copies them if they are shared.
+#[derive(Clone, Debug)]
+pub(crate) struct Shared<T: Default>(Rc<Contents<T>>);
+
+#[derive(Clone, Debug)]
+struct Contents<T: Default>(T);
+
+impl<T: Default> Drop for Contents<T> {
+    fn drop(&mut self) {
+        deeper(|| drop(mem::take(&mut self.0)));
+    }
+}
+
+impl<T: Default> Deref for Shared<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0.0
+    }
+}
+
+impl<T: Default + Clone> DerefMut for Shared<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut Rc::make_mut(&mut self.0).0
+    }
+}
+
+macro_rules! conversions {
+    ($($from:ty: $name:ident => $value:expr;)*) => {$(
+        impl<'a> From<$from> for Value<'a> {
+            fn from($name: $from) -> Self {
+                $value
+            }
+        }
+    )*};
+}
+
+conversions! {
+    bool: it => Self::Bool(it);
+    f64: it => Self::Double(it);
+    usize: it => Self::Double(it as f64);
+    &'a str: it => Self::String(Str::Borrowed(it));
+    String: it => Self::String(it.into());
+    Str<'a>: it => Self::String(it);
+    Vec<Value<'a>>: it => Self::Array(Shared(Rc::new(Contents(it))));
+    Map<'a>: it => Self::Object(Shared(Rc::new(Contents(it))));
+}
+
+impl<'a, T: Into<Value<'a>>> From<Option<T>> for Value<'a> {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}
+
+impl<'a, T: Into<Value<'a>>> FromIterator<T> for Value<'a> {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        items.into_iter().map(Into::into).collect::<Vec<_>>().into()
+    }
+}
+
+impl<'a> Value<'a> {
+    pub(crate) fn number(text: Str<'a>) -> Option<Self> {
+        Some(match number::parse(&text)? {
+            Parsed::Literal => Self::Literal(text),
+            Parsed::Double(number) => Self::Double(number),
+        })
+    }
+
+    pub(crate) fn object<const N: usize>(members: [(&'a str, Self); N]) -> Self {
+        members.into_iter().map(|(key, value)| (Str::Borrowed(key), value)).collect::<Map<'a>>().into()
+    }
+
+    /// Returns a copy that borrows nothing.
+    pub(crate) fn detached<'b>(&self) -> Value<'b> {
+        let copy = |text: &str| Str::from(text.to_owned());
+        deeper(|| match self {
+            Self::Null => Value::Null,
+            Self::Bool(value) => Value::Bool(*value),
+            Self::Double(number) => Value::Double(*number),
+            Self::Literal(text) => Value::Literal(copy(text)),
+            Self::String(text) => Value::String(copy(text)),
+            Self::Array(items) => items.iter().map(Self::detached).collect(),
+            Self::Object(members) => {
+                members.iter().map(|(key, value)| (copy(key), value.detached())).collect::<Map<'b>>().into()
+            }
+        })
+    }
+
+    pub(crate) fn is_true(&self) -> bool {
+        !matches!(self, Self::Null | Self::Bool(false))
+    }
+
+    pub(crate) fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+
+    #[inline]
+    pub(crate) fn as_f64(&self) -> Option<f64> {
+        match self {
+            Self::Double(number) => Some(*number),
+            Self::Literal(text) => Some(number::to_double(text)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn as_str(&self) -> Option<&Str<'a>> {
+        if let Self::String(text) = self { Some(text) } else { None }
+    }
+
+    pub(crate) fn as_array(&self) -> Option<&[Self]> {
+        if let Self::Array(items) = self { Some(items) } else { None }
+    }
+
+    /// The values in a container.
+    pub(crate) fn children(&self) -> Option<impl DoubleEndedIterator<Item = &Self>> {
+        let (items, members) = match self {
+            Self::Array(items) => (&items[..], None),
+            Self::Object(members) => (&[][..], Some(members.values())),
+            _ => return None,
+        };
+        Some(items.iter().chain(members.into_iter().flatten()))
+    }
+
+    /// The key and the value at a position of a container.
+    pub(crate) fn entry(&self, position: usize) -> Option<(Self, &Self)> {
+        match self {
+            Self::Array(items) => Some((position.into(), items.get(position)?)),
+            Self::Object(members) => members.get_index(position).map(|(key, it)| (key.clone().into(), it)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn type_name(&self) -> &'static str {
+        ["null", "boolean", "boolean", "number", "string", "array", "object"][self.rank()]
+    }
+
+    /// The place of the type in the sort order, in which `false` and `true` are types of their own.
+    pub(crate) fn rank(&self) -> usize {
+        match self {
+            Self::Null => 0,
+            Self::Bool(value) => 1 + usize::from(*value),
+            Self::Double(_) | Self::Literal(_) => 3,
+            Self::String(_) => 4,
+            Self::Array(_) => 5,
+            Self::Object(_) => 6,
+        }
+    }
+
+    /// Whether one is a clone of the other, and not merely equal.
+    pub(crate) fn is_identical(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Double(left), Self::Double(right)) => left.to_bits() == right.to_bits(),
+            (Self::Literal(left), Self::Literal(right)) | (Self::String(left), Self::String(right)) => {
+                std::ptr::eq::<str>(&**left, &**right)
+            }
+            (Self::Array(left), Self::Array(right)) => Rc::ptr_eq(&left.0, &right.0),
+            (Self::Object(left), Self::Object(right)) => Rc::ptr_eq(&left.0, &right.0),
+            _ => self.rank() < 3 && self.rank() == other.rank(),
+        }
+    }
+
+    pub(crate) fn equals(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::String(left), Self::String(right)) => left == right,
+            (Self::Array(_) | Self::Object(_), _) if self.is_identical(other) => true,
+            (Self::Array(left), Self::Array(right)) => {
+                left.len() == right.len() && deeper(|| left.iter().zip(&**right).all(|(a, b)| a.equals(b)))
+            }
+            (Self::Object(left), Self::Object(right)) => {
+                let is_shared = |(key, value): (_, &Self)| right.get(key).is_some_and(|it| value.equals(it));
+                left.len() == right.len() && deeper(|| left.iter().all(is_shared))
+            }
+            _ => self.compare(other).is_eq(),
+        }
+    }
+
+    /// jq's order. It isn't total: NaN is less than itself, and two literals can differ though both equal the
+    /// same double.
+    pub(crate) fn compare(&self, other: &Self) -> Ordering {
+        match (self, other) {
+            (Self::Literal(left), Self::Literal(right)) => number::compare(left, right),
+            (Self::String(left), Self::String(right)) => (**left).cmp(right),
+            (Self::Array(left), Self::Array(right)) => {
+                first_difference(left.iter().zip(&**right)).then(left.len().cmp(&right.len()))
+            }
+            (Self::Object(left), Self::Object(right)) => {
+                let keys = sorted_keys(left);
+                let pairs = keys.iter().map(|key| (&left[*key], &right[*key]));
+                keys.cmp(&sorted_keys(right)).then_with(|| first_difference(pairs))
+            }
+            _ => match (self.as_f64(), other.as_f64()) {
+                (Some(left), Some(_)) if left.is_nan() => Ordering::Less,
+                (Some(left), Some(right)) => left.partial_cmp(&right).unwrap_or(Ordering::Greater),
+                _ => self.rank().cmp(&other.rank()),
+            },
+        }
+    }
+}
+
+fn sorted_keys<'m>(members: &'m Map<'_>) -> Vec<&'m str> {
+    let mut keys: Vec<_> = members.keys().map(|key| &**key).collect();
+    keys.sort_unstable();
+    keys
+}
+
+fn first_difference<'v, 'a: 'v>(pairs: impl Iterator<Item = (&'v Value<'a>, &'v Value<'a>)>) -> Ordering {
+    deeper(|| pairs.map(|(left, right)| left.compare(right)).find(|it| it.is_ne()).unwrap_or(Ordering::Equal))
+}
+
+/// Returns the indices of `keys` in sorted order, equal keys in their own. The standard library's sorts may
+/// panic on an order that isn't total.
+pub(crate) fn sorted_indices(keys: &[Value<'_>]) -> Vec<usize> {
+    fn sort(indices: &mut [usize], spare: &mut Vec<usize>, keys: &[Value<'_>]) {
+        let middle = indices.len() / 2;
+        if middle == 0 {
+            return;
+        }
+        sort(&mut indices[..middle], spare, keys);
+        sort(&mut indices[middle..], spare, keys);
+        spare.clear();
+        spare.extend_from_slice(&indices[..middle]);
+        let (mut next, mut right) = (0, middle);
+        for &left in &*spare {
+            while right < indices.len() && keys[left].compare(&keys[indices[right]]).is_gt() {
+                indices[next] = indices[right];
+                (next, right) = (next + 1, right + 1);
+            }
+            indices[next] = left;
+            next += 1;
+        }
+    }
+    let mut indices: Vec<_> = (0..keys.len()).collect();
+    sort(&mut indices, &mut Vec::new(), keys);
+    indices
+}
+
+/// Decodes UTF-8, with as many replacement characters as jq has for what is invalid.
+#[inline]
+pub(crate) fn decode(mut bytes: &[u8]) -> Cow<'_, str> {
+    let mut text = String::new();
+    loop {
+        let valid = match str::from_utf8(bytes) {
+            Ok(all) if text.is_empty() => return Cow::Borrowed(all),
+            Ok(rest) => return Cow::Owned(text + rest),
+            Err(error) => error.valid_up_to(),
+        };
+        text.push_str(&String::from_utf8_lossy(&bytes[..valid]));
+        text.push(char::REPLACEMENT_CHARACTER);
+        let invalid = &bytes[valid..];
+        let announced =
+            if matches!(invalid[0], 0xC2..=0xF4) { invalid[0].leading_ones() as usize } else { 1 };
+        let continued = |rest: &[u8]| 1 + rest.iter().take_while(|byte| **byte & 0xC0 == 0x80).count();
+        bytes = &invalid[invalid.get(1..announced).map_or(invalid.len(), continued)..];
+    }
+}
