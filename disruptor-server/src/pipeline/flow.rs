@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::{Code, Definition, Problem};
 use disruptor_engine::config::closest;
 use disruptor_topology::{
-    Access, Code, Concern, Finding, Graph, Plan, StageId, Target, check, parse, parse_chains,
+    Access, Concern, Finding, Graph, Plan, StageId, Target, check, parse, parse_chains,
 };
 
 use crate::stages::Registry;
@@ -27,6 +27,15 @@ pub(super) struct Flow {
 impl Flow {
     /// Reads the order of a definition's stages.
     pub(super) fn read(
+        definition: &Definition,
+        custom: &Registry,
+        pure: &BTreeMap<String, PureStage>,
+    ) -> Result<Self, Vec<Problem>> {
+        Self::parse(definition, custom, pure)
+            .map_err(|problems| problems.into_iter().map(|problem| problem.code(Code::InvalidFlow)).collect())
+    }
+
+    fn parse(
         definition: &Definition,
         custom: &Registry,
         pure: &BTreeMap<String, PureStage>,
@@ -203,7 +212,9 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
     let help = match (finding.code, &names[..]) {
         // The macro's other way out, to list fields, doesn't exist here.
-        (Code::Conflict, [first, second, ..]) => format!("order them with `{first} -> {second}`"),
+        (disruptor_topology::Code::Conflict, [first, second, ..]) => {
+            format!("order them with `{first} -> {second}`")
+        }
         _ => finding.help.clone(),
     };
     Problem::new(finding.text.clone()).at("/flow").offset(place).help(help)

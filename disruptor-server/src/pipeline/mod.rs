@@ -163,7 +163,7 @@ impl Pipeline {
         write_definition(directory, &definition).map_err(|error| {
             failed(&format_args!("cannot write {}: {error}", directory.join(DEFINITION).display()))
         })?;
-        let stages = Stages::new(directory, &definition, &plan, kinds);
+        let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
         let turns = match definition.producers.unwrap_or_default() {
             Producers::Multi => Turns::default(),
             Producers::Single => Turns::single(),

@@ -74,7 +74,13 @@ impl Stage {
 }
 
 impl Stages {
-    pub(super) fn new(directory: &Path, definition: &Definition, plan: &Plan, kinds: &StageKinds) -> Self {
+    pub(super) fn new(
+        directory: &Path,
+        definition: &Definition,
+        plan: &Plan,
+        kinds: &StageKinds,
+        stream: &Stream,
+    ) -> Self {
         let stage = |name: &str| Stage {
             name: name.to_owned(),
             kind: stages::kind_name(definition, name).to_owned(),
@@ -82,6 +88,7 @@ impl Stages {
             recipe: stages::build(&Context {
                 environment: &kinds.stages,
                 definition,
+                stream,
                 directory,
                 name,
                 pure: plan.pure.get(name),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use disruptor_api::{Problem, Secret};
+use disruptor_api::{Code, Problem, Secret};
 
 use super::targets::Origin;
 use super::view::PureStage;
@@ -27,6 +27,11 @@ impl<'a> Check<'a> {
         self.problems.push(Problem::new(text).at(pointer).help(help));
     }
 
+    /// Reports something that the operator doesn't allow.
+    pub(super) fn forbid(&mut self, pointer: &str, text: String, help: impl Into<String>) {
+        self.problems.push(Problem::new(text).at(pointer).help(help).code(Code::NotAllowed));
+    }
+
     /// Returns what the operator allows, or `None` in a dry run, where everything is allowed.
     pub(super) fn permissions(&self) -> Option<&'a Permissions> {
         (!self.environment.is_dry_run).then_some(&self.environment.permissions)
@@ -35,7 +40,8 @@ impl<'a> Check<'a> {
     /// Refuses the placeholder in a definition that was read from a server and sent back.
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == "***") {
-            self.error(pointer, "this secret is missing", "write it out: servers show `***` in its place");
+            let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
+            self.problems.push(problem.help("write it out: servers show `***` in its place"));
         }
     }
 
@@ -63,7 +69,7 @@ impl<'a> Check<'a> {
             let help = format!(
                 "the operator can allow it: add `{origin}` to `allow.targets` in the server's configuration"
             );
-            self.error("/url", text, help);
+            self.forbid("/url", text, help);
         }
     }
 

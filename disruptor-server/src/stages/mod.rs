@@ -1,4 +1,4 @@
-//! What the stages of a pipeline do with an event. Each kind of stage is one file that implements [`Kind`].
+//! What the stages of a pipeline do with an event. Each kind of stage is one module that implements [`Kind`].
 //!
 //! | module | purpose |
 //! |---|---|
@@ -7,7 +7,6 @@
 //! | `handler` | what a running stage implements |
 //! | `permissions`, `targets` | what the operator allows |
 //! | `neighbours`, `deliveries` | what pipelines publish to each other |
-//! | `process` | the child process of `exec` |
 //! | `view` | events as they look downstream of filters and maps |
 
 mod check;
@@ -21,7 +20,6 @@ mod http;
 mod nats;
 mod neighbours;
 mod permissions;
-mod process;
 mod route;
 mod targets;
 pub(crate) mod view;
@@ -35,6 +33,7 @@ pub(crate) use custom::Registry;
 pub use custom::{Stage, Verdict};
 pub(crate) use deliveries::Delivery;
 use disruptor_api::{Definition, Problem, Secret, StageDefinition};
+use disruptor_engine::Stream;
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
@@ -55,7 +54,7 @@ trait Kind<'a> {
     /// Returns how to create the running stage. The definition has passed [`check`](Self::check).
     fn build(&self, context: &Context<'_>) -> Recipe;
 
-    /// Returns every secret with its pointer. One that is missing here is stored as `***`.
+    /// Returns every secret with its pointer. A definition that has `***` there is refused.
     fn secrets(&self) -> Vec<(String, &'a Secret)>;
 
     /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles are refused.
@@ -99,6 +98,7 @@ pub(crate) struct Environment {
 pub(crate) struct Context<'a> {
     pub(crate) environment: &'a Environment,
     pub(crate) definition: &'a Definition,
+    pub(crate) stream: &'a Stream,
     /// The pipeline's directory.
     pub(crate) directory: &'a Path,
     /// The stage's name.
@@ -165,16 +165,7 @@ pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
 
 /// Returns a definition as JSON with its secrets, to be stored.
 pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
-    let mut stored = serde_json::to_value(definition)?;
-    for (name, stage) in &definition.stages {
-        let kind = kind(stage);
-        for (pointer, secret) in kind.secrets() {
-            if let Some(hidden) = stored["stages"][name][kind.name()].pointer_mut(&pointer) {
-                *hidden = secret.reveal().into();
-            }
-        }
-    }
-    serde_json::to_string_pretty(&stored)
+    serde_json::to_string_pretty(&disruptor_api::with_secrets(definition)?)
 }
 
 /// Returns the JSON pointer to an entry of a map.

@@ -90,6 +90,30 @@ fn program_that_cannot_work_loses_no_event() {
 }
 
 #[test]
+fn stray_lines_do_not_shift_verdicts() {
+    // The second program prints its banner after the stage has stopped waiting for it.
+    for (start, batch) in [("", 1), ("sleep 1.2;", 1), ("", 3)] {
+        within("stray lines don't shift verdicts", move || {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let script = format!(
+                "{start} echo loaded; while read -r order; do case $order in \
+                 *noisy*) echo '{{\"level\": \"warn\"}}'; sleep 0.1; echo false ;; \
+                 *fraud*) echo false ;; *) echo null ;; esac; done"
+            );
+            let stage = format!("{{program: score, batch: {batch}, attempts: 1}}");
+            let text = format!("name: orders\nstages: {{score: {{exec: {stage}}}}}");
+            let orders = create(scratch.path(), &text, &kinds(&script));
+            publish(&orders, ["first", "fraud", "noisy", "honest", "fraud"].map(str::to_owned));
+            settle(&orders);
+            let passed = read_all(orders.reader(Some("score"), Start::First).expect("a stage"));
+            assert_eq!(passed.into_iter().map(|it| it.1).collect::<Vec<_>>(), ["first", "honest"]);
+            let status = &orders.status().stages[0];
+            assert_eq!((status.withheld, status.failed), (2, 1));
+        });
+    }
+}
+
+#[test]
 fn only_programs_that_the_operator_allows_can_run() {
     let check = |stage: &str| {
         let text = format!("name: a\nstages: {{run: {{exec: {stage}}}}}");

@@ -2,6 +2,10 @@
 //!
 //! One thread does everything: it writes and reads as the program does, so that neither waits for the other,
 //! and nothing piles up.
+//!
+//! Only their order ties answers to lines, so one stray line would shift all later answers. Answers therefore
+//! count only once the program waits for input again, and has written no more lines than it got. Where
+//! [`Reader`] can't see that, a surplus line is still noticed, but possibly after its answers were used.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -9,19 +13,29 @@ use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitSta
 use std::thread;
 use std::time::{Duration, Instant};
 
+use disruptor_decode::is_value;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::fs::{OFlags, fcntl_setfl, fstat};
 use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::reader::Reader;
+use crate::util::log;
+
 /// The most bytes that the answers to a batch may have.
-const LARGEST: usize = 64 << 20;
+const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// The number of bytes of error messages that are remembered.
-const SAID: usize = 4 << 10;
+const MAX_STDERR_BYTES: usize = 4 << 10;
 
 /// How long a program may take to end after its input has ended.
 const GRACE: Duration = Duration::from_secs(1);
+
+/// How long a text that isn't JSON is suspected of being a log line, where [`Reader`] can't tell.
+const SUSPICION: Duration = Duration::from_secs(1);
+
+/// How long to look for a [`Reader`] after the first answers, if the program was slow to start.
+const SEARCH: Duration = Duration::from_millis(100);
 
 /// The variables that programs get. Others could be secrets of the server.
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
@@ -33,6 +47,8 @@ pub(super) enum Trouble {
     Broken(String),
     /// It has got the events, and they may be at fault.
     Failed(String),
+    /// It has written too many lines, which may be a banner from a slow start.
+    Early(String),
 }
 
 /// A program that runs. It ends when this is dropped.
@@ -50,6 +66,12 @@ pub(super) struct Program {
     said: Vec<u8>,
     /// The number of bytes that were written to it, and that number before the present lines.
     written: (u64, u64),
+    /// The thread that reads the input, if one was seen.
+    reader: Option<Reader>,
+    /// Whether the program may still have been starting when it got the present lines.
+    may_be_starting: bool,
+    /// Whether a text that isn't JSON has proved to be an answer.
+    answers_text: bool,
 }
 
 /// What a look at a pipe has brought.
@@ -100,7 +122,90 @@ impl Program {
             answers: Vec::new(),
             said: Vec::new(),
             written: (0, 0),
+            reader: None,
+            may_be_starting: true,
+            answers_text: false,
         })
+    }
+
+    /// Waits until the program reads its input, for at most `limit`, and skips the lines that it has written
+    /// until then. `is_final` says that a longer start isn't expected.
+    pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
+        let deadline = Instant::now() + limit;
+        loop {
+            self.settle(deadline)?;
+            if self.answers.is_empty() {
+                break;
+            }
+            let (name, banner) = (&self.name, quote(&std::mem::take(&mut self.answers)));
+            log(format_args!("the program `{name}` wrote {banner} before it got an event; that is ignored"));
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        self.may_be_starting = self.reader.is_none() && !is_final;
+        Ok(())
+    }
+
+    /// Fails if the program has written something since its last answers.
+    pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
+        self.read()?;
+        if self.answers.is_empty() {
+            return Ok(());
+        }
+        let trouble = self.surplus(", so earlier answers may have been taken for the wrong events");
+        let (Trouble::Broken(reason) | Trouble::Failed(reason) | Trouble::Early(reason)) = trouble;
+        // No dead letter records this, and the stage's next error replaces it in the status.
+        log(format_args!("{reason}"));
+        Err(Trouble::Broken(reason))
+    }
+
+    fn surplus(&self, consequence: &str) -> Trouble {
+        let trouble = self.failed(&format!(
+            "it has written more lines than it got{consequence}; only answers may go to its standard output, \
+             and that had {}",
+            quote(&self.answers)
+        ));
+        match trouble {
+            Trouble::Failed(reason) if self.may_be_starting => Trouble::Early(reason),
+            trouble => trouble,
+        }
+    }
+
+    /// Returns the number of bytes that the program hasn't read yet.
+    fn unread(&self) -> u64 {
+        self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
+    }
+
+    /// Waits until the program waits for input, writes something or ends. If it does none of these before the
+    /// deadline, it has no [`Reader`] that can be relied on.
+    fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
+        for round in 0_u32.. {
+            // In this order: a thread that is blocked after the pipe was empty has handled all input, and what
+            // it wrote before that can be read.
+            let is_idle = self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading);
+            if self.read()? != Arrival::Nothing || is_idle {
+                break;
+            }
+            if self.reader.is_some() && round < 100 {
+                // It usually takes microseconds.
+                thread::yield_now();
+                continue;
+            }
+            let pipe = self.input.as_ref().and_then(|input| fstat(input).ok());
+            if let Some(found) = pipe.and_then(|pipe| Reader::find(self.child.id(), pipe.st_ino)) {
+                self.reader = Some(found);
+                if self.unread() == 0 {
+                    return self.read().map(drop);
+                }
+            }
+            let next = Instant::now() + Duration::from_millis(u64::from(round % 100).clamp(1, 20));
+            if !self.wait(false, deadline.min(next))? && Instant::now() >= deadline {
+                self.reader = None;
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Writes lines, and returns the program's answers, as many. The program may take `timeout` for each.
@@ -110,9 +215,8 @@ impl Program {
         count: usize,
         timeout: Duration,
     ) -> Result<Vec<Vec<u8>>, Trouble> {
-        self.read()?;
-        if !self.answers.is_empty() {
-            return Err(self.failed("it has written more lines than it got"));
+        if !self.may_be_starting {
+            self.check_quiet()?;
         }
         self.written.1 = self.written.0;
         let (mut sent, mut answered, mut searched) = (0, 0, 0);
@@ -131,16 +235,37 @@ impl Program {
                 let reason = format!("it has given no answer for {}", humantime::format_duration(timeout));
                 return Err(self.failed(&format!("{reason}; does it flush its output after each line?")));
             }
-            if self.answers.len() > LARGEST {
-                return Err(self.failed(&format!("its answer has more than {} MiB", LARGEST >> 20)));
+            if self.answers.len() > MAX_ANSWER_BYTES {
+                return Err(self.failed(&format!("its answer has more than {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
-        if answered > count || sent < lines.len() || !self.answers.ends_with(b"\n") {
-            return Err(self.failed("it has written more lines than it got"));
-        }
+        // A program that parses a stream of JSON may answer before it has read the last line end.
+        let last_line =
+            lines.len() - memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
+        let has_read_all = sent == lines.len() && self.unread() < last_line as u64;
         let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-        answers.pop();
+        if answered > count || answers.pop().is_some_and(|rest| !rest.is_empty()) {
+            return Err(self.surplus(""));
+        }
+        let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
+        let limit = if self.reader.is_some() || !has_read_all {
+            timeout
+        } else if !self.answers_text && answers.iter().any(is_text) {
+            self.answers_text = true;
+            SUSPICION.min(timeout)
+        } else if self.may_be_starting {
+            SEARCH
+        } else {
+            Duration::ZERO
+        };
+        if !limit.is_zero() {
+            self.settle(Instant::now() + limit)?;
+        }
+        if self.answers.len() > searched || sent < lines.len() || !has_read_all && self.unread() > 0 {
+            return Err(self.surplus(""));
+        }
         self.answers.clear();
+        self.may_be_starting = false;
         Ok(answers)
     }
 
@@ -169,7 +294,7 @@ impl Program {
             // The server's log gets it, too. Nobody can be told if that fails.
             let _ = io::stderr().write_all(&part[..read]);
             self.said.extend_from_slice(&part[..read]);
-            self.said.drain(..self.said.len().saturating_sub(SAID));
+            self.said.drain(..self.said.len().saturating_sub(MAX_STDERR_BYTES));
         }
         match self.output.read(&mut part) {
             Ok(0) => Ok(Arrival::End),
@@ -219,11 +344,13 @@ impl Program {
             Some(status) => explain(status),
             None => "it has closed its output".to_owned(),
         };
-        // Lines that are still in the pipe weren't read.
-        let unread = self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0);
         let text = format!("the program `{}` has ended: {status}{}", self.name, self.last_words());
         let (written, before) = self.written;
-        if written.saturating_sub(unread) <= before { Trouble::Broken(text) } else { Trouble::Failed(text) }
+        if written.saturating_sub(self.unread()) <= before {
+            Trouble::Broken(text)
+        } else {
+            Trouble::Failed(text)
+        }
     }
 
     fn last_words(&self) -> String {
@@ -246,6 +373,12 @@ impl Program {
         }
         None
     }
+}
+
+/// Returns the beginning of a program's output, for a message.
+fn quote(output: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&output[..output.len().min(200)]);
+    format!("{:?}", text.trim_end())
 }
 
 fn explain(status: ExitStatus) -> String {
@@ -274,7 +407,9 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     fn shell(script: &str) -> Program {
-        Program::start("test", &["sh", "-c", script].map(str::to_owned)).expect("started")
+        let mut program = Program::start("test", &["sh", "-c", script].map(str::to_owned)).expect("started");
+        program.skip_banner(LONG, true).expect("it starts");
+        program
     }
 
     fn ask(program: &mut Program, lines: &str) -> Result<Vec<String>, Trouble> {
@@ -307,6 +442,27 @@ mod tests {
         assert!(matches!(&more, Err(Trouble::Failed(text)) if text.contains("more lines")), "{more:?}");
         let nothing = shell("read line; read line").ask(b"a\n", 1, Duration::from_millis(10));
         assert!(matches!(&nothing, Err(Trouble::Failed(text)) if text.contains("flush")), "{nothing:?}");
+    }
+
+    #[test]
+    fn banner_is_skipped_and_a_stray_line_is_no_answer() {
+        // The loop runs in a child process, as under a wrapper script.
+        let script = "sleep 0.1; echo loading; echo loaded; (while read line; do \
+                      [ $line = b ] && { echo 7; sleep 0.1; }; echo $line; done); exit";
+        let mut program = shell(script);
+        assert_eq!(ask(&mut program, "a\n").expect("answered"), ["a"]);
+        let stray = ask(&mut program, "b\n");
+        assert!(matches!(&stray, Err(Trouble::Failed(text)) if text.contains(r#""7\nb""#)), "{stray:?}");
+    }
+
+    #[test]
+    fn line_between_batches_is_noticed_and_blames_no_event() {
+        let mut program = shell("read line; echo a; read line; echo late; read line");
+        ask(&mut program, "a\n").expect("answered");
+        program.write(b"go\n").expect("written");
+        program.wait(false, Instant::now() + LONG).expect("it writes");
+        let late = ask(&mut program, "b\n");
+        assert!(matches!(&late, Err(Trouble::Broken(text)) if text.contains("wrong events")), "{late:?}");
     }
 
     #[test]

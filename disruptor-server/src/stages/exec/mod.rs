@@ -1,0 +1,215 @@
+//! Gives events to a program, which answers each with a line.
+
+mod process;
+mod reader;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use disruptor_api::{ExecStage, Secret};
+use disruptor_decode::is_value;
+use disruptor_engine::{Event, Outcome, Sequence};
+use serde::Deserialize;
+
+use super::deliveries::Deliveries;
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
+use crate::lines::{Frame, Writer};
+use process::{Program, Trouble};
+
+/// How long a new program may take to read its input before it gets events anyway.
+const USUAL_START: Duration = Duration::from_secs(1);
+
+/// What a program can say against an event.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Answer {
+    /// Later stages don't get the event.
+    Reject(String),
+    /// The event becomes a dead letter.
+    Error(String),
+}
+
+struct Exec {
+    stage: ExecStage,
+    command: Arc<[String]>,
+    program: Option<Program>,
+    /// Whether the program gets the whole timeout to start, because it may print a banner late.
+    starts_slowly: bool,
+    writer: Writer,
+    lines: BytesMut,
+    events: Vec<Sequence>,
+    /// Publishes the answers.
+    deliveries: Deliveries,
+    /// The events that the program has refused.
+    refused: Vec<(Sequence, Outcome)>,
+}
+
+impl<'a> Kind<'a> for &'a ExecStage {
+    fn name(&self) -> &'static str {
+        "exec"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        if let Some(permissions) = check.permissions()
+            && !permissions.programs.contains_key(&self.program)
+        {
+            let program = self.program.escape_debug();
+            let known: Vec<_> = permissions.programs.keys().map(|name| format!("`{name}`")).collect();
+            let add = format!(
+                "the operator can allow it: add `{program} = [\"/path/to/program\"]` to `allow.programs` in \
+                 the server's configuration"
+            );
+            let help =
+                if known.is_empty() { add } else { format!("choose from {}, or {add}", known.join(", ")) };
+            check.forbid("/program", format!("this server may not run a program `{program}`"), help);
+        }
+        check.batch(self.batch);
+        check.attempts(self.attempts);
+        check.timeout(self.timeout.0);
+    }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (stage, environment, source) =
+            (ExecStage::clone(self), context.environment.clone(), context.source());
+        let recipe = Recipe::new(move || Ok(Exec::new(stage.clone(), &environment, source.clone())));
+        Recipe { attempts: self.attempts, ..recipe }
+    }
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        self.to.iter().map(|to| ("/to".to_owned(), to.as_str())).collect()
+    }
+}
+
+impl Exec {
+    fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
+        let command = environment.permissions.programs[&stage.program].clone();
+        Self {
+            writer: Writer::new(Frame::Lines, !stage.envelope),
+            command: command.into(),
+            program: None,
+            starts_slowly: false,
+            lines: BytesMut::new(),
+            events: Vec::new(),
+            deliveries: Deliveries::new(Arc::clone(&environment.neighbours), source),
+            refused: Vec::new(),
+            stage,
+        }
+    }
+
+    /// Gives the batch to the program, and returns its answers.
+    fn ask(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
+        let program = match &mut self.program {
+            Some(program) => program,
+            none => {
+                let program = none.insert(Program::start(&self.stage.program, &self.command)?);
+                let limit = if self.starts_slowly { self.stage.timeout.0 } else { USUAL_START };
+                program.skip_banner(limit, self.starts_slowly)?;
+                program
+            }
+        };
+        program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
+    }
+
+    /// Ends the program: whatever it still writes would be taken for the answers to the next events.
+    fn end_program(&mut self, trouble: Trouble) -> Failure {
+        self.program = None;
+        match trouble {
+            Trouble::Broken(reason) => Failure::Wait(reason),
+            Trouble::Failed(reason) => Failure::Attempt(reason),
+            Trouble::Early(reason) => {
+                self.starts_slowly = true;
+                Failure::Wait(reason)
+            }
+        }
+    }
+}
+
+/// Returns what the program says against an event.
+fn refusal(answer: &[u8]) -> Option<Outcome> {
+    if answer == b"false" {
+        return Some(Outcome::Rejected("the program answered `false`".to_owned()));
+    }
+    if !answer.starts_with(b"{") {
+        return None;
+    }
+    match serde_json::from_slice(answer) {
+        Ok(Answer::Reject(reason)) => Some(Outcome::Rejected(reason)),
+        Ok(Answer::Error(reason)) => Some(Outcome::Dead(reason)),
+        Err(_) => None,
+    }
+}
+
+impl Handler for Exec {
+    fn batch(&self) -> usize {
+        self.stage.batch as usize
+    }
+
+    fn is_full(&self) -> bool {
+        self.lines.len() >= MAX_BATCH_BYTES
+    }
+
+    fn begin(&mut self) {
+        self.lines.clear();
+        self.events.clear();
+        self.refused.clear();
+        self.deliveries.clear();
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        self.writer.write(event, &mut self.lines);
+        self.events.push(event.sequence);
+        if let Some(to) = &self.stage.to {
+            // The answer will be the data.
+            self.deliveries.add(to, event, Some((&[], false)));
+        }
+        Ok(Taken::Passed)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        if self.events.is_empty() {
+            return Ok(());
+        }
+        // Otherwise the program would get the same events until the target exists.
+        self.deliveries.find_targets()?;
+        let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
+        let mut published = Vec::new();
+        for (sequence, answer) in self.events.iter().zip(answers) {
+            let answer = answer.trim_ascii();
+            let refusal = refusal(answer);
+            let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
+            published.push(is_published.then(|| (answer.to_vec(), is_value(answer))));
+            self.refused.extend(refusal.map(|refusal| (*sequence, refusal)));
+        }
+        if let Some(to) = &self.stage.to {
+            self.deliveries.replace(to, published);
+            self.deliveries.send()?;
+        }
+        Ok(())
+    }
+
+    fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
+        std::mem::take(&mut self.refused)
+    }
+
+    /// Finds a surplus line after the last event, which no later batch would.
+    fn sync(&mut self) -> Result<(), Failure> {
+        self.program
+            .as_mut()
+            .map_or(Ok(()), Program::check_quiet)
+            .map_err(|trouble| self.end_program(trouble))
+    }
+
+    fn must_store(&self) -> bool {
+        self.deliveries.must_store()
+    }
+
+    fn stored(&mut self) {
+        self.deliveries.stored();
+    }
+}

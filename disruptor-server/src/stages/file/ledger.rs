@@ -1,0 +1,271 @@
+//! The list of the files that a stage has created. The stage appends to no others, and removes no others.
+//!
+//! The ledger has a line of JSON for each file, oldest first: the `sequence` and `time` of its first event,
+//! and the `suffix` of its name. A file counts only while it begins with that event, or is empty.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+
+use disruptor_engine::{Event, Sequence, files};
+use serde::{Deserialize, Serialize};
+
+const EXTENSION: &str = ".ndjson";
+
+/// The length of the sequence in a file's name.
+const DIGITS: usize = 20;
+
+/// The length of the longest [`Stamp`] in a line.
+const MAX_STAMP_BYTES: u64 = 80;
+
+/// Identifies an event. Its sequence alone doesn't: each pipeline counts from 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    pub(super) sequence: Sequence,
+    time: String,
+}
+
+impl Stamp {
+    pub(super) fn of_event(event: &Event<'_>) -> Self {
+        Self { sequence: event.sequence, time: humantime::format_rfc3339_nanos(event.time()).to_string() }
+    }
+
+    pub(super) fn of_line(line: &[u8]) -> Option<Self> {
+        let head = String::from_utf8_lossy(&line[..line.len().min(MAX_STAMP_BYTES as usize)]);
+        let (sequence, rest) = head.strip_prefix("{\"sequence\":")?.split_once(",\"time\":\"")?;
+        Some(Self { sequence: sequence.parse().ok()?, time: rest.split_once('"')?.0.to_owned() })
+    }
+
+    /// Whether a file that begins with these bytes may begin with this event's line.
+    fn fits(&self, head: &[u8]) -> bool {
+        let expected = format!("{{\"sequence\":{},\"time\":\"{}\"", self.sequence, self.time);
+        expected.bytes().zip(head).all(|(expected, found)| expected == *found)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    #[serde(flatten)]
+    first: Stamp,
+    suffix: String,
+}
+
+/// Where a stage keeps its files and its ledger.
+#[derive(Clone, Debug)]
+pub(super) struct Location {
+    pub(super) directory: PathBuf,
+    pub(super) ledger: PathBuf,
+    /// The pipeline's directory.
+    pub(super) home: PathBuf,
+    /// `PIPELINE.STAGE`, which goes into the names of the files if others use the directory too.
+    pub(super) owner: String,
+    /// Whether this is the default directory, which no other stage uses.
+    pub(super) is_private: bool,
+    /// Whether the stage has handled events. If it has no ledger, an older server wrote their files.
+    pub(super) has_run: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Ledger {
+    location: Location,
+    entries: Vec<Entry>,
+}
+
+impl Ledger {
+    /// Reads the ledger, or starts one. `is_in_stream` says whether the pipeline has an event, or returns
+    /// `None` if retention has removed that sequence.
+    pub(super) fn open(
+        location: Location,
+        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+    ) -> io::Result<Self> {
+        let mut ledger = Self { location, entries: Vec::new() };
+        ledger.create_directory()?;
+        let (candidates, is_listed) = match fs::read(&ledger.location.ledger) {
+            // A crash can tear the last line. Its file wasn't created yet.
+            Ok(text) => {
+                let lines = text.split(|byte| *byte == b'\n');
+                let entries = lines.filter_map(|line| serde_json::from_slice::<Entry>(line).ok());
+                (entries.filter(|entry| !entry.suffix.contains('/')).collect(), true)
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => (ledger.unlisted()?, false),
+            Err(error) => return Err(error),
+        };
+        // Files of an earlier pipeline with this name, or with events that a failover lost, are left alone.
+        // An entry that retention keeps us from checking counts if a newer one does.
+        for entry in candidates.into_iter().rev() {
+            let has_newer = !ledger.entries.is_empty();
+            let is_likely = has_newer || is_listed || ledger.location.is_private;
+            if is_listed && has_newer || is_in_stream(&entry.first)?.unwrap_or(is_likely) {
+                ledger.entries.push(entry);
+            }
+        }
+        ledger.entries.reverse();
+        ledger.forget_missing()?;
+        ledger.save()?;
+        Ok(ledger)
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.location.directory
+    }
+
+    /// Returns the files that a stage without a ledger may have written.
+    fn unlisted(&self) -> io::Result<Vec<Entry>> {
+        let (names, mut entries) = (self.names()?, Vec::new());
+        let is_shared = names.iter().any(|name| name.starts_with('.') && name.ends_with(".ledger"));
+        if !self.location.is_private && (is_shared || !self.location.has_run) {
+            return Ok(entries);
+        }
+        for name in names.iter().filter(|name| after_sequence(name) == Some(EXTENSION)) {
+            let first = head(&self.directory().join(name))?.and_then(|head| Stamp::of_line(&head));
+            entries.extend(first.map(|first| Entry { first, suffix: String::new() }));
+        }
+        entries.sort_by_key(|entry| entry.first.sequence);
+        Ok(entries)
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        fs::read_dir(self.directory())?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    }
+
+    fn path(&self, entry: &Entry) -> PathBuf {
+        self.directory().join(format!("{:0DIGITS$}{}{EXTENSION}", entry.first.sequence, entry.suffix))
+    }
+
+    fn is_there(&self, entry: &Entry) -> io::Result<bool> {
+        Ok(head(&self.path(entry))?.is_some_and(|head| entry.first.fits(&head)))
+    }
+
+    /// Returns the newest file, if it is still there.
+    pub(super) fn newest(&self) -> io::Result<Option<PathBuf>> {
+        let Some(entry) = self.entries.last() else { return Ok(None) };
+        Ok(self.is_there(entry)?.then(|| self.path(entry)))
+    }
+
+    /// Returns the files that can have this event or later ones, oldest first.
+    pub(super) fn since(&self, sequence: Sequence) -> Vec<PathBuf> {
+        let first = self.entries.iter().rposition(|entry| entry.first.sequence <= sequence).unwrap_or(0);
+        self.entries[first..].iter().map(|entry| self.path(entry)).collect()
+    }
+
+    fn create_directory(&self) -> io::Result<()> {
+        // The stage of a deleted pipeline may still be ending, and must not bring its directory back.
+        fs::metadata(&self.location.home)?;
+        fs::create_dir_all(self.location.ledger.parent().expect("a file is in a directory"))?;
+        fs::create_dir_all(self.directory())
+    }
+
+    /// Creates the file that will begin with this event. It never replaces a file with data.
+    pub(super) fn create(&mut self, first: Stamp) -> io::Result<(File, PathBuf)> {
+        self.create_directory()?;
+        // Stages that share the directory choose their names in turn. Without locks, as on some network file
+        // systems, `create_new` still refuses a name that is taken.
+        let directory = File::open(self.directory())?;
+        let _ = directory.lock();
+        let suffix =
+            self.entries.last().map_or_else(|| self.free_suffix(), |last| Ok(last.suffix.clone()))?;
+        let mut entry = Entry { first, suffix };
+        match fs::symlink_metadata(self.path(&entry)) {
+            Ok(found) if found.len() == 0 && self.entries.contains(&entry) => {
+                fs::remove_file(self.path(&entry))?
+            }
+            Ok(_) => entry.suffix = self.free_suffix()?,
+            Err(_) => {}
+        }
+        let path = self.path(&entry);
+        self.add(entry)?;
+        let file = File::options().append(true).create_new(true).open(&path)?;
+        directory.sync_all()?;
+        Ok((file, path))
+    }
+
+    /// Returns a suffix that no file in the directory has, not even one that was compressed or rotated.
+    fn free_suffix(&self) -> io::Result<String> {
+        let (names, owner) = (self.names()?, &self.location.owner);
+        let is_free = |suffix: &String| {
+            let end = format!("{suffix}{EXTENSION}");
+            !names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&end))
+        };
+        let numbered = (2..).map(|number: u32| format!(".{owner}.{number}"));
+        Ok([String::new(), format!(".{owner}")]
+            .into_iter()
+            .chain(numbered)
+            .find(is_free)
+            .expect("one is free"))
+    }
+
+    fn add(&mut self, entry: Entry) -> io::Result<()> {
+        let (listed, mut line) = (self.entries.len(), serde_json::to_vec(&entry)?);
+        self.entries.retain(|known| *known != entry);
+        self.entries.push(entry);
+        // Checking at powers of two keeps the cost for each file constant.
+        if self.entries.len().is_power_of_two() {
+            self.forget_missing()?;
+        }
+        match File::options().append(true).open(&self.location.ledger) {
+            Ok(mut file) if self.entries.len() == listed + 1 => {
+                line.push(b'\n');
+                file.write_all(&line).and_then(|()| file.sync_data())
+            }
+            _ => self.save(),
+        }
+    }
+
+    /// Removes all but the newest `keep` files.
+    pub(super) fn remove_old(&mut self, keep: usize) -> io::Result<()> {
+        self.forget_missing()?;
+        let old = self.entries.len().saturating_sub(keep);
+        if old == 0 {
+            return Ok(());
+        }
+        self.entries[..old].iter().try_for_each(|entry| fs::remove_file(self.path(entry)))?;
+        self.entries.drain(..old);
+        self.save()
+    }
+
+    /// Forgets the files that were taken away or replaced. The newest entry stays, for its suffix.
+    fn forget_missing(&mut self) -> io::Result<()> {
+        let mut entries = Vec::new();
+        for (index, entry) in self.entries.iter().enumerate() {
+            if index + 1 == self.entries.len() || self.is_there(entry)? {
+                entries.push(entry.clone());
+            }
+        }
+        self.entries = entries;
+        Ok(())
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let mut text = Vec::new();
+        for entry in &self.entries {
+            serde_json::to_writer(&mut text, entry)?;
+            text.push(b'\n');
+        }
+        files::replace(&self.location.ledger, &text)
+    }
+}
+
+/// Returns the rest of a name that begins with a sequence.
+fn after_sequence(name: &str) -> Option<&str> {
+    let (digits, rest) = name.split_at_checked(DIGITS)?;
+    digits.bytes().all(|byte| byte.is_ascii_digit()).then_some(rest)
+}
+
+/// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or belongs to another user.
+pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
+    let opened =
+        fs::symlink_metadata(path).and_then(|found| found.is_file().then(|| File::open(path)).transpose());
+    match opened {
+        Err(error) if [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&error.kind()) => Ok(None),
+        opened => opened,
+    }
+}
+
+fn head(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let Some(file) = open_plain(path)? else { return Ok(None) };
+    let mut head = Vec::new();
+    file.take(MAX_STAMP_BYTES).read_to_end(&mut head)?;
+    Ok(Some(head))
+}

@@ -1,0 +1,272 @@
+//! Writes events to files, a line of JSON for each.
+//!
+//! An event is handled only if its line was just written to a file that still exists, or was found in
+//! one of the stage's own files. When somebody else changes that file, the stage starts a new one.
+
+mod ledger;
+mod recovery;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use bytes::BytesMut;
+use disruptor_engine::{ConsumeError, Consumer, Event, Sequence, Start};
+
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::{Check, Context, Kind, MAX_BATCH_BYTES};
+use crate::lines::{Frame, Writer};
+use crate::util::lock;
+use disruptor_api::{FileStage, Secret};
+use ledger::{Ledger, Location, Stamp};
+use recovery::{Search, find_end};
+
+/// The most events that are written at a time.
+const MAX_BATCH_EVENTS: usize = 1_024;
+
+impl<'a> Kind<'a> for &'a FileStage {
+    fn name(&self) -> &'static str {
+        "file"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        if let (Some(directory), Some(permissions)) = (&self.directory, check.permissions())
+            && !permissions.allows_directory(Path::new(directory))
+        {
+            let help = "leave `directory` out, or let the operator add it to `allow.directories` in \
+                        the server's configuration";
+            let text = format!("this server may not write to `{}`", directory.escape_debug());
+            check.forbid("/directory", text, help);
+        }
+        if self.rotate.0 < 1 << 10 {
+            check.error("/rotate", format!("a file of {} is too small", self.rotate), "choose 1 KiB or more");
+        }
+    }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (location, stage) = (locate(self, context), FileStage::clone(self));
+        let events = Mutex::new(context.stream.consumer(Start::Live));
+        Recipe::new(move || {
+            Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
+                Failure::Wait(format!("cannot open the files in {}: {error}", location.directory.display()))
+            })
+        })
+    }
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        Vec::new()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
+    }
+}
+
+fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
+    let (name, own) = (context.name, context.directory.join("files"));
+    let owner = format!("{}.{name}", context.definition.name);
+    let directory = stage.directory.as_ref().map_or_else(|| own.join(name), PathBuf::from);
+    let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
+        // The next leader may see the same directory, and then continues the same files.
+        directory.join(format!(".{owner}.ledger"))
+    } else {
+        own.join(format!("{name}.ledger"))
+    };
+    let has_run = context.stream.consumers().iter().any(|it| it.name == name && it.position > 0);
+    let is_private = stage.directory.is_none();
+    Location { directory, ledger, home: context.directory.to_owned(), owner, is_private, has_run }
+}
+
+/// Whether the stream has this event. Returns `None` if retention has removed its sequence.
+fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>> {
+    events.seek(Start::At(stamp.sequence)).map_err(io::Error::other)?;
+    match events.try_next() {
+        Ok(event) => Ok(Some(event.is_some_and(|event| Stamp::of_event(&event) == *stamp))),
+        Err(ConsumeError::Gone { .. }) => Ok(None),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+struct Files {
+    ledger: Ledger,
+    rotate: u64,
+    keep: Option<u32>,
+    /// Whether `keep` has to be applied.
+    has_new_file: bool,
+    current: Option<Current>,
+    /// Events up to this one may have a line already.
+    written: Sequence,
+    search: Option<Search>,
+    writer: Writer,
+    buffer: BytesMut,
+    /// The last event in the buffer.
+    newest: Sequence,
+}
+
+/// The file that is being written.
+struct Current {
+    file: File,
+    path: PathBuf,
+    /// The length of its whole lines.
+    length: u64,
+    /// The length that is durable.
+    synced: u64,
+    /// Its last event.
+    last: Sequence,
+}
+
+impl Current {
+    /// Continues a file after its last whole line. Returns `None` if that line isn't an event.
+    fn resume(path: PathBuf) -> io::Result<Option<Self>> {
+        let file = match File::options().read(true).append(true).open(&path) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
+            opened => opened?,
+        };
+        let (length, last) = find_end(&file)?;
+        if last.is_some() || length == 0 {
+            file.set_len(length)?;
+        }
+        file.sync_data()?;
+        Ok(last.map(|last| Self { file, path, length, synced: length, last: last.sequence }))
+    }
+
+    /// Whether the file still has its name, and the length that the stage gave it.
+    fn is_untouched(&self) -> io::Result<bool> {
+        let (own, named) = (self.file.metadata()?, fs::symlink_metadata(&self.path));
+        Ok(named.is_ok_and(|it| (it.dev(), it.ino(), it.len()) == (own.dev(), own.ino(), self.length)))
+    }
+
+    /// Cuts off what follows this length. It never extends a file that somebody has truncated.
+    fn cut(&self, length: u64) {
+        if self.file.metadata().is_ok_and(|it| it.len() > length) {
+            // If this fails, the length is wrong, and the next batch starts a new file.
+            let _ = self.file.set_len(length);
+        }
+    }
+}
+
+impl Files {
+    fn open(location: Location, stage: &FileStage, events: &mut Consumer) -> io::Result<Self> {
+        let ledger = Ledger::open(location, |stamp| is_in_stream(events, stamp))?;
+        // This closes the segment that was read, so that retention can free it.
+        events.seek(Start::Live).map_err(io::Error::other)?;
+        let current = ledger.newest()?.map(Current::resume).transpose()?.flatten();
+        Ok(Self {
+            written: current.as_ref().map_or(Sequence::MAX, |current| current.last),
+            ledger,
+            rotate: stage.rotate.0,
+            keep: stage.keep,
+            has_new_file: true,
+            current,
+            search: None,
+            writer: Writer::new(Frame::Lines, false),
+            buffer: BytesMut::new(),
+            newest: -1,
+        })
+    }
+
+    fn failed(&self, error: &io::Error) -> Failure {
+        Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
+    }
+
+    /// Whether the event has a line from before a crash or a failure.
+    fn has_line(&mut self, event: &Event<'_>) -> io::Result<bool> {
+        let mut search = match self.search.take() {
+            Some(search) if search.position < event.sequence => search,
+            _ => Search::new(self.ledger.since(event.sequence)),
+        };
+        let has_line = search.has(&Stamp::of_event(event))?;
+        if search.has_ended() {
+            self.written = self.written.min(event.sequence);
+        } else if event.sequence < self.written {
+            self.search = Some(search);
+        }
+        Ok(has_line)
+    }
+
+    /// Whether the lines in the buffer can follow those in the current file.
+    fn can_append(&self, first: Sequence) -> bool {
+        self.current.as_ref().is_some_and(|current| {
+            current.length < self.rotate && current.last < first && current.is_untouched().unwrap_or(false)
+        })
+    }
+
+    fn write(&mut self, first: Stamp) -> io::Result<()> {
+        let current = match &mut self.current {
+            Some(current) => current,
+            none => {
+                let (file, path) = self.ledger.create(first)?;
+                self.has_new_file = true;
+                none.insert(Current { file, path, length: 0, synced: 0, last: -1 })
+            }
+        };
+        // A full disk takes a part of the lines.
+        current.file.write_all(&self.buffer).inspect_err(|_| current.cut(current.length))?;
+        current.length += self.buffer.len() as u64;
+        // A file that was renamed meanwhile has the lines.
+        if !current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length) {
+            let name = current.path.file_name().unwrap_or_default().display();
+            return Err(io::Error::other(format!("{name} was removed or changed during a write")));
+        }
+        current.last = self.newest;
+        self.written = self.written.max(self.newest);
+        Ok(())
+    }
+}
+
+impl Handler for Files {
+    fn batch(&self) -> usize {
+        MAX_BATCH_EVENTS
+    }
+
+    fn is_full(&self) -> bool {
+        let length = self.current.as_ref().map_or(0, |current| current.length);
+        let room = if length < self.rotate { self.rotate - length } else { self.rotate };
+        self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
+    }
+
+    fn begin(&mut self) {
+        self.buffer.clear();
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        if event.sequence > self.written || !self.has_line(event).map_err(|error| self.failed(&error))? {
+            self.writer.write(event, &mut self.buffer);
+            self.newest = event.sequence;
+        }
+        Ok(Taken::Passed)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let first = Stamp::of_line(&self.buffer).expect("each line begins with sequence and time");
+        if !self.can_append(first.sequence) {
+            self.sync()?;
+            self.current = None;
+        }
+        self.write(first).map_err(|error| self.failed(&error))?;
+        if let Some(keep) = self.keep.filter(|_| self.has_new_file) {
+            self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
+                let directory = self.ledger.directory().display();
+                Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
+            })?;
+        }
+        self.has_new_file = false;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), Failure> {
+        let Some(current) = &mut self.current else { return Ok(()) };
+        if let Err(error) = current.file.sync_data() {
+            // The kernel reports a lost write once, and its cache may still show the lines.
+            current.cut(current.synced);
+            return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
+        }
+        current.synced = current.length;
+        Ok(())
+    }
+}

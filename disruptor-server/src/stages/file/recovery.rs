@@ -1,0 +1,79 @@
+//! Finds out what a stage had written before a crash, so that no event gets a second line.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use disruptor_engine::Sequence;
+
+use super::ledger::{Stamp, open_plain};
+
+/// The number of bytes that are read at a time to find the last line.
+const BLOCK_BYTES: u64 = 64 << 10;
+
+/// Looks for events in files, in ascending order.
+#[derive(Debug)]
+pub(super) struct Search {
+    files: std::vec::IntoIter<PathBuf>,
+    reader: Option<BufReader<File>>,
+    line: Vec<u8>,
+    /// The event of the last line that was read.
+    found: Option<Stamp>,
+    /// The last event that was looked for.
+    pub(super) position: Sequence,
+}
+
+impl Search {
+    pub(super) fn new(files: Vec<PathBuf>) -> Self {
+        Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: -1 }
+    }
+
+    /// Whether the event has a whole line.
+    pub(super) fn has(&mut self, event: &Stamp) -> io::Result<bool> {
+        self.position = event.sequence;
+        while self.found.as_ref().is_none_or(|found| found.sequence < event.sequence) {
+            let Some(reader) = &mut self.reader else {
+                let Some(path) = self.files.next() else { break };
+                self.reader = open_plain(&path)?.map(BufReader::new);
+                continue;
+            };
+            self.line.clear();
+            reader.read_until(b'\n', &mut self.line)?;
+            if !self.line.ends_with(b"\n") {
+                self.reader = None;
+            } else if !self.line.contains(&0) {
+                // Zeros are blocks that a power failure has lost.
+                self.found = Stamp::of_line(&self.line);
+            }
+        }
+        Ok(self.found.as_ref() == Some(event))
+    }
+
+    /// Whether all lines were read.
+    pub(super) fn has_ended(&self) -> bool {
+        self.reader.is_none()
+    }
+}
+
+/// Returns the length up to which a file has whole lines, and the event of the last one.
+pub(super) fn find_end(file: &File) -> io::Result<(u64, Option<Stamp>)> {
+    let end = line_start(file, file.metadata()?.len())?;
+    let start = line_start(file, end.saturating_sub(1))?;
+    let mut line = vec![0; (end - start).min(BLOCK_BYTES) as usize];
+    file.read_exact_at(&mut line, start)?;
+    Ok((end, Stamp::of_line(&line)))
+}
+
+/// Returns the offset after the last line end before `end`, or 0.
+fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
+    while end > 0 {
+        let mut block = vec![0; end.min(BLOCK_BYTES) as usize];
+        end -= block.len() as u64;
+        file.read_exact_at(&mut block, end)?;
+        if let Some(index) = memchr::memrchr(b'\n', &block) {
+            return Ok(end + index as u64 + 1);
+        }
+    }
+    Ok(0)
+}

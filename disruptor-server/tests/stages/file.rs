@@ -1,0 +1,216 @@
+//! The `file` stage, while others work in its directory.
+
+use std::fs::{self, File};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
+use progress::{LONG, within};
+use tempfile::TempDir;
+
+use crate::{await_error, create, data, publish, settle};
+
+const FIRST: &str = "00000000000000000000.ndjson";
+
+/// Pipelines that write to the same directory.
+struct Rig {
+    scratch: TempDir,
+    out: PathBuf,
+    kinds: StageKinds,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (out, mut kinds) = (scratch.path().join("out"), StageKinds::default());
+        kinds.allow(&Allowed { directories: vec![out.clone()], ..Allowed::default() }).expect("valid");
+        Self { scratch, out, kinds }
+    }
+
+    fn create(&self, name: &str, stages: &[&str], more: &str) -> Pipeline {
+        let stage =
+            |name: &&str| format!("\n  {name}: {{file: {{directory: '{}', {more}}}}}", self.out.display());
+        let text = format!(
+            "name: {name}\nflow: < {} >\nstages:{}",
+            stages.join(" -> "),
+            stages.iter().map(stage).collect::<String>()
+        );
+        create(&self.scratch.path().join(name), &text, &self.kinds)
+    }
+
+    /// Opens a pipeline again as after a crash before `save` has stored any position.
+    fn crash(&self, pipeline: Pipeline) -> Pipeline {
+        let directory = self.close(pipeline);
+        fs::remove_dir_all(directory.join("stream/consumers/save")).expect("removed");
+        Pipeline::open(&directory, &self.kinds).expect("opened")
+    }
+
+    fn close(&self, pipeline: Pipeline) -> PathBuf {
+        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        self.scratch.path().join(&pipeline.definition().name)
+    }
+
+    fn names(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.out).expect("there").map(|entry| entry.expect("there").file_name());
+        let mut names: Vec<_> = entries.map(|name| name.into_string().expect("UTF-8")).collect();
+        names.sort();
+        names
+    }
+
+    /// Returns the events in the files whose names go on like this after the sequence.
+    fn numbers(&self, end: &str) -> Vec<i64> {
+        let names = self.names().into_iter().filter(|name| name.get(20..) == Some(end));
+        names.flat_map(|name| numbers(&self.out.join(name))).collect()
+    }
+}
+
+fn numbers(path: &Path) -> Vec<i64> {
+    let text = fs::read_to_string(path).expect("readable");
+    text.lines().map(|line| data(line).as_i64().expect("a number")).collect()
+}
+
+fn write(pipeline: &Pipeline, numbers: Range<i64>) {
+    publish(pipeline, numbers.map(|n| n.to_string()));
+    settle(pipeline);
+}
+
+fn all(numbers: Range<i64>) -> Vec<i64> {
+    numbers.collect()
+}
+
+#[test]
+fn new_file_begins_when_the_current_one_is_taken_away() {
+    let ways: [fn(&Path); 6] = [
+        |file| fs::remove_file(file).expect("removed"),
+        |file| fs::rename(file, file.with_extension("ndjson.1")).expect("renamed"),
+        // logrotate's `create`, and its `copytruncate`.
+        |file| {
+            fs::rename(file, file.with_extension("ndjson.1")).expect("renamed");
+            File::create(file).expect("created");
+        },
+        |file| drop(File::create(file).expect("truncated")),
+        |file| fs::remove_dir_all(file.parent().expect("a directory")).expect("removed"),
+        |file| {
+            let directory = file.parent().expect("a directory");
+            fs::rename(directory, directory.with_extension("old")).expect("renamed");
+        },
+    ];
+    for (take_away, restarts) in ways.into_iter().flat_map(|way| [(way, false), (way, true)]) {
+        within("a new file begins when the current one is taken away", move || {
+            let rig = Rig::new();
+            let mut pipeline = rig.create("orders", &["save"], "");
+            write(&pipeline, 0..3);
+            take_away(&rig.out.join(FIRST));
+            if restarts {
+                pipeline = Pipeline::open(&rig.close(pipeline), &rig.kinds).expect("opened");
+            }
+            write(&pipeline, 3..6);
+            assert_eq!(numbers(&rig.out.join("00000000000000000003.ndjson")), all(3..6));
+            assert_eq!(rig.numbers(".ndjson"), all(3..6));
+        });
+    }
+}
+
+#[test]
+fn stages_that_share_a_directory_have_their_own_files_also_after_a_crash() {
+    within("stages that share a directory have their own files, also after a crash", || {
+        let rig = Rig::new();
+        let orders = rig.create("orders", &["save", "again"], "rotate: 1 KiB");
+        write(&orders, 0..40);
+        let trades = rig.create("trades", &["save"], "rotate: 1 KiB");
+        write(&trades, 100..140);
+        let (orders, trades) = (rig.crash(orders), rig.crash(trades));
+        write(&orders, 40..50);
+        write(&trades, 140..150);
+        assert_eq!(rig.numbers(".ndjson"), all(0..50));
+        assert_eq!(rig.numbers(".orders.again.ndjson"), all(0..50));
+        assert_eq!(rig.numbers(".trades.save.ndjson"), all(100..150));
+    });
+}
+
+#[test]
+fn recreated_pipeline_writes_beside_the_old_files() {
+    within("a recreated pipeline writes beside the old files", || {
+        let rig = Rig::new();
+        let rounds = [(0..5, ".ndjson"), (10..17, ".orders.save.ndjson"), (20..22, ".orders.save.2.ndjson")];
+        for (events, _) in rounds.clone() {
+            let pipeline = rig.create("orders", &["save"], "keep: 1");
+            write(&pipeline, events);
+            pipeline.stop(LONG);
+            pipeline.delete().expect("deleted");
+        }
+        for (events, end) in rounds {
+            assert_eq!(rig.numbers(end), all(events));
+        }
+    });
+}
+
+#[test]
+fn keep_removes_only_files_that_the_stage_has_written() {
+    within("`keep` removes only files that the stage has written", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "keep: 2, rotate: 1 KiB");
+        write(&pipeline, 0..1);
+        let others = [FIRST, "00000000000000000002.ndjson", "2024.ndjson"];
+        for name in others {
+            fs::write(rig.out.join(name), "{\"data\":-1}\n").expect("written");
+        }
+        write(&pipeline, 1..100);
+        let pipeline = Pipeline::open(&rig.close(pipeline), &rig.kinds).expect("opened");
+        write(&pipeline, 100..200);
+        assert_eq!(others.map(|name| numbers(&rig.out.join(name))), [[-1]; 3]);
+        assert_eq!(rig.names().len(), others.len() + 2, "{:?}", rig.names());
+        assert_eq!(rig.numbers(".ndjson").last(), Some(&199));
+    });
+}
+
+#[test]
+fn files_of_an_older_server_are_continued_unless_they_have_other_events() {
+    within("files of an older server are continued, unless they have other events", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "keep: 1, rotate: 1 KiB");
+        write(&pipeline, 0..3);
+        let directory = rig.close(pipeline);
+        fs::remove_file(directory.join("files/save.ledger")).expect("removed");
+        let other = rig.out.join("00000000000000000001.ndjson");
+        let line = "{\"sequence\":1,\"time\":\"2020-01-01T00:00:00.000000000Z\",\"data\":-1}\n";
+        fs::write(&other, line).expect("written");
+        let pipeline = Pipeline::open(&directory, &rig.kinds).expect("opened");
+        write(&pipeline, 3..5);
+        assert_eq!(numbers(&rig.out.join(FIRST)), all(0..5));
+        write(&pipeline, 5..50);
+        assert!(!rig.out.join(FIRST).exists() && other.exists(), "{:?}", rig.names());
+    });
+}
+
+#[test]
+fn lines_that_a_power_failure_has_lost_are_written_again() {
+    within("lines that a power failure has lost are written again", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "");
+        write(&pipeline, 0..4);
+        let mut bytes = fs::read(rig.out.join(FIRST)).expect("readable");
+        let end_of_second = bytes.len() / 2 - 1;
+        bytes[end_of_second - 4..end_of_second].fill(0);
+        fs::write(rig.out.join(FIRST), bytes).expect("written");
+        write(&rig.crash(pipeline), 4..6);
+        assert_eq!(numbers(&rig.out.join("00000000000000000001.ndjson")), [1, 4, 5]);
+    });
+}
+
+#[test]
+fn stage_waits_while_it_cannot_write() {
+    within("the stage waits while it cannot write", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "");
+        write(&pipeline, 0..2);
+        fs::remove_dir_all(&rig.out).expect("removed");
+        fs::write(&rig.out, "in the way").expect("written");
+        publish(&pipeline, ["2".to_owned()]);
+        await_error(&pipeline, "cannot write to");
+        assert_eq!(pipeline.status().stages[0].lag, 1);
+        fs::remove_file(&rig.out).expect("removed");
+        settle(&pipeline);
+        assert_eq!(rig.numbers(".ndjson"), [2]);
+    });
+}
