@@ -1,10 +1,12 @@
 //! The stages of pipelines: what they do with events, after failures and after restarts.
 
 mod exec;
+mod file;
 mod inputs;
 mod nats;
 mod route;
 mod target;
+mod webhook;
 
 use std::fs;
 use std::path::Path;
@@ -45,6 +47,18 @@ fn settle(pipeline: &Pipeline) {
     let mut patience = Patience::default();
     while pipeline.status().stages.iter().any(|stage| stage.lag > 0) {
         patience.check("the stages handle all events");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Waits until the first stage shows an error with this text, and returns it.
+fn await_error(pipeline: &Pipeline, part: &str) -> String {
+    let mut patience = Patience::default();
+    loop {
+        match pipeline.status().stages[0].last_error.clone() {
+            Some(error) if error.contains(part) => return error,
+            _ => patience.check(part),
+        }
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -14,6 +14,8 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 pub(crate) struct Request {
     pub(crate) head: String,
     pub(crate) body: String,
+    /// The number of the connection that it came through.
+    pub(crate) connection: usize,
 }
 
 impl Request {
@@ -23,7 +25,8 @@ impl Request {
     }
 }
 
-/// Returns the status line without its version, and further header lines.
+/// Returns the status line without its version, and further header lines. Without any text, the target
+/// closes the connection instead.
 type Answer = dyn FnMut(&Request) -> String + Send;
 
 pub(crate) struct Target {
@@ -47,13 +50,13 @@ impl Target {
         let (sender, requests) = channel();
         let answer: Arc<Mutex<Box<Answer>>> = Arc::new(Mutex::new(Box::new(answer)));
         thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
+            for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
                 let (sender, answer, tls) = (sender.clone(), Arc::clone(&answer), tls.clone());
                 thread::spawn(move || match tls {
-                    None => serve(stream, &sender, &answer),
+                    None => serve(stream, number, &sender, &answer),
                     Some(tls) => {
                         let connection = ServerConnection::new(tls).expect("valid");
-                        serve(StreamOwned::new(connection, stream), &sender, &answer);
+                        serve(StreamOwned::new(connection, stream), number, &sender, &answer);
                     }
                 });
             }
@@ -76,7 +79,12 @@ impl Target {
     }
 }
 
-fn serve(stream: impl Read + Write, sender: &Sender<Request>, answer: &Mutex<Box<Answer>>) {
+fn serve(
+    stream: impl Read + Write,
+    connection: usize,
+    sender: &Sender<Request>,
+    answer: &Mutex<Box<Answer>>,
+) {
     let mut reader = BufReader::new(stream);
     loop {
         let mut head = String::new();
@@ -86,7 +94,7 @@ fn serve(stream: impl Read + Write, sender: &Sender<Request>, answer: &Mutex<Box
             }
             return;
         }
-        let mut request = Request { head, body: String::new() };
+        let mut request = Request { head, body: String::new(), connection };
         let length = request.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
         let mut body = vec![0; length];
         if reader.read_exact(&mut body).is_err() {
@@ -96,7 +104,9 @@ fn serve(stream: impl Read + Write, sender: &Sender<Request>, answer: &Mutex<Box
         let status = answer.lock().expect("no panic")(&request);
         // The test may have ended.
         let _ = sender.send(request);
-        if write!(reader.get_mut(), "HTTP/1.1 {status}\r\ncontent-length: 5\r\n\r\nwords").is_err() {
+        if status.is_empty()
+            || write!(reader.get_mut(), "HTTP/1.1 {status}\r\ncontent-length: 5\r\n\r\nwords").is_err()
+        {
             return;
         }
     }

@@ -1,0 +1,167 @@
+//! An HTTP client that calls only allowed targets, keeps its connection, and says how far a request got.
+
+use std::io::{self, ErrorKind, Read};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use ureq::Agent;
+use ureq::config::Config;
+use ureq::http::{HeaderMap, Method, Request, Response, Uri};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{ConnectionDetails, Connector, DefaultConnector, NextTimeout, Transport};
+
+use crate::outgoing::http_config;
+use crate::stages::Permissions;
+use crate::stages::targets::Origin;
+use crate::util::lock;
+
+/// The most of a response's body that is read. Its connection can be reused only if that is all of it.
+const MAX_BODY_BYTES: u64 = 1 << 20;
+
+/// How long that may take. The status has decided about the events already.
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connection has to stay open to show that the target is up. A TCP proxy without a backend, such
+/// as Docker's, accepts connections and closes them at once.
+const VERIFY_TIME: Duration = Duration::from_millis(250);
+
+/// Why a request has no response.
+#[derive(Debug)]
+pub(super) enum Error {
+    /// There is no working connection, whatever the request is.
+    Unreachable(String),
+    /// The request was sent, and the response didn't come in time.
+    Timeout,
+    /// The connection ended after the request had begun. The next request gets a verified one.
+    Broken {
+        reason: String,
+        /// Whether the connection was new, and stayed open until the request was sent.
+        is_verified: bool,
+    },
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    agent: Agent,
+    state: Arc<Mutex<State>>,
+}
+
+/// What the client and its connector tell each other.
+#[derive(Clone, Copy, Debug, Default)]
+struct State {
+    /// Set from a broken connection until the next response.
+    verifies: bool,
+    /// Stays set if connecting fails. ureq's errors don't say in which phase they happened.
+    is_connecting: bool,
+}
+
+impl Client {
+    pub(super) fn new(permissions: Arc<Permissions>, timeout: Duration) -> Self {
+        let config = http_config(&permissions.authorities, timeout).timeout_recv_body(Some(BODY_TIMEOUT));
+        let state = Arc::<Mutex<State>>::default();
+        let verify_time = VERIFY_TIME.min(timeout / 4);
+        let connector = AllowedOnly {
+            permissions,
+            verify_time,
+            state: Arc::clone(&state),
+            inner: DefaultConnector::default(),
+        };
+        Self { agent: Agent::with_parts(config.build(), connector, Deferred), state }
+    }
+
+    /// Sends a request, and returns the response with the beginning of its body.
+    pub(super) fn post(
+        &mut self,
+        url: &Uri,
+        headers: HeaderMap,
+        body: &[u8],
+    ) -> Result<Response<Vec<u8>>, Error> {
+        let mut request = Request::new(body);
+        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
+            (Method::POST, url.clone(), headers);
+        let sent = self.agent.run(request);
+        let mut state = lock(&self.state);
+        let State { verifies, is_connecting } = *state;
+        state.is_connecting = false;
+        match sent {
+            Ok(response) => {
+                state.verifies = false;
+                Ok(response.map(|body| {
+                    let mut bytes = Vec::new();
+                    // A body that breaks off costs only the connection.
+                    let _ = body.into_reader().take(MAX_BODY_BYTES).read_to_end(&mut bytes);
+                    bytes
+                }))
+            }
+            Err(ureq::Error::Timeout(_)) if !is_connecting => Err(Error::Timeout),
+            Err(ureq::Error::Io(error)) if !is_connecting && is_disconnect(&error) => {
+                state.verifies = true;
+                Err(Error::Broken { reason: error.to_string(), is_verified: verifies })
+            }
+            Err(error) => Err(Error::Unreachable(error.to_string())),
+        }
+    }
+}
+
+fn is_disconnect(error: &io::Error) -> bool {
+    use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof].contains(&error.kind())
+}
+
+/// Leaves the lookup to [`AllowedOnly`]. ureq would start a thread for it before each request, also when it
+/// has a connection.
+#[derive(Debug)]
+struct Deferred;
+
+impl Resolver for Deferred {
+    fn resolve(&self, _: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        Ok(self.empty())
+    }
+}
+
+/// Resolves an allowed name, and connects to one of the addresses that are allowed themselves.
+#[derive(Debug)]
+struct AllowedOnly {
+    permissions: Arc<Permissions>,
+    verify_time: Duration,
+    state: Arc<Mutex<State>>,
+    inner: DefaultConnector,
+}
+
+impl Connector for AllowedOnly {
+    type Out = Box<dyn Transport>;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        _: Option<()>,
+    ) -> Result<Option<Self::Out>, ureq::Error> {
+        lock(&self.state).is_connecting = true;
+        let refused = |text: String| io::Error::new(ErrorKind::PermissionDenied, text);
+        let origin = Origin::of(details.uri).map_err(refused)?;
+        self.permissions.targets.check(&origin).map_err(refused)?;
+        let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
+        let mut addrs = Deferred.empty();
+        for address in self.permissions.targets.select(&origin, &found).map_err(refused)? {
+            addrs.push(address);
+        }
+        let resolved = ConnectionDetails {
+            addrs,
+            current_time: Arc::clone(&details.current_time),
+            run_connector: Arc::clone(&details.run_connector),
+            register_shutdown: Arc::clone(&details.register_shutdown),
+            ..*details
+        };
+        let mut transport = self.inner.connect(&resolved, None)?.ok_or(ureq::Error::ConnectionFailed)?;
+        // With TLS, the handshake has shown that the target is up.
+        if lock(&self.state).verifies && !transport.is_tls() {
+            thread::sleep(self.verify_time);
+            if !transport.is_open() {
+                return Err(io::Error::other("it closes connections before they carry a request").into());
+            }
+        }
+        lock(&self.state).is_connecting = false;
+        Ok(Some(transport))
+    }
+}
