@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use progress::{LONG, Patience, within};
 use tokio::runtime::Runtime;
 
-use crate::{create, definition, publish, settle};
+use crate::{await_error, create, definition, publish, settle};
 
 /// A NATS server on this machine. It ends when this is dropped.
 struct Server {
@@ -23,12 +23,17 @@ struct Server {
 impl Server {
     /// Starts a server with JetStream. Port 0 takes a free one.
     fn start(data: &Path, port: u16) -> Self {
+        Self::start_with(data, port, "authorization: {user: gateway, password: secret}")
+    }
+
+    fn start_with(data: &Path, port: u16, config: &str) -> Self {
+        fs::write(data.join("nats.conf"), config).expect("written");
         let program = std::env::var("NATS_SERVER").expect("`ci/nats` sets it");
         let port = if port == 0 { "-1".to_owned() } else { port.to_string() };
         let process = Command::new(program)
             .args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"])
             .args([data.join("jetstream").as_path(), "--ports_file_dir".as_ref(), data])
-            .args(["--user", "gateway", "--pass", "secret"])
+            .args(["--config".as_ref(), data.join("nats.conf").as_path()])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -37,7 +42,7 @@ impl Server {
         let mut patience = Patience::default();
         let port = loop {
             let text = fs::read_to_string(&ports).unwrap_or_default();
-            let found = text.split("nats://127.0.0.1:").nth(1).map(|rest| rest.split('"').next());
+            let found = text.split("://127.0.0.1:").nth(1).map(|rest| rest.split('"').next());
             if let Some(port) = found.flatten().and_then(|port| port.parse().ok()) {
                 break port;
             }
@@ -158,6 +163,103 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
             found
         });
         assert_eq!(found, (0..=20).map(|n| n.to_string()).collect::<Vec<_>>());
+    });
+}
+
+/// A user `stage` who may publish to `orders.new`, and do nothing else.
+const RESTRICTED: &str = r#"max_payload: 1000
+authorization: {users: [
+    {user: gateway, password: secret}
+    {user: stage, password: secret, permissions: {publish: "orders.new", subscribe: {deny: ">"}}}
+]}"#;
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
+    within("the permission to publish is enough, and refusals aren't handled", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start_with(scratch.path(), 0, RESTRICTED);
+        let runtime = runtime();
+        let client = runtime.block_on(server.connect());
+        let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
+        runtime.block_on(client.publish("orders.ready", "".into())).expect("published");
+        runtime.block_on(subscriber.next()).expect("the subscription works");
+        let start = |name: &str, text: String| {
+            let text = text.replace("gateway", "stage").replace("name: orders", &format!("name: {name}"));
+            let pipeline = create(&scratch.path().join(name), &text, &server.kinds());
+            publish(&pipeline, ["1".to_owned(), "2".repeat(990), "3".to_owned()]);
+            pipeline
+        };
+        for (name, text, error) in [
+            ("subject", server.text("").replace("orders.new", "orders.old"), "Violation for Publish"),
+            ("acks", server.text(", jetstream: true"), "permission to subscribe to `_INBOX.>`"),
+            ("login", server.text("").replace("secret", "wrong"), "Authorization Violation"),
+        ] {
+            let refused = start(name, text);
+            await_error(&refused, error);
+            assert_eq!(refused.status().stages[0].position, 0, "{name}");
+        }
+        let allowed = start("allowed", server.text(""));
+        settle(&allowed);
+        let status = &allowed.status().stages[0];
+        assert_eq!((status.handled, status.failed), (2, 1), "one is larger than `max_payload`");
+        for expected in ["1", "3"] {
+            assert_eq!(runtime.block_on(subscriber.next()).expect("a message").payload, expected);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
+    within("a full stream makes the stage wait, and a large message doesn't", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (server, runtime) = (Server::start(scratch.path(), 0), runtime());
+        let config = jetstream::stream::Config {
+            name: "ORDERS".to_owned(),
+            subjects: vec!["orders.>".to_owned()],
+            max_messages: 1,
+            max_message_size: 200,
+            discard: jetstream::stream::DiscardPolicy::New,
+            ..Default::default()
+        };
+        let created = async { jetstream::new(server.connect().await).create_stream(config).await };
+        let stream = runtime.block_on(created).expect("created");
+        let text = server.text(", jetstream: true, batch: 1");
+        let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
+        publish(&pipeline, ["1".repeat(300), "2".to_owned(), "3".to_owned()]);
+        await_error(&pipeline, "maximum messages");
+        runtime.block_on(async { stream.purge().await }).expect("purged");
+        settle(&pipeline);
+        let status = &pipeline.status().stages[0];
+        assert_eq!((status.handled, status.failed), (2, 1));
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
+fn tls_needs_a_trusted_certificate() {
+    within("TLS needs a trusted certificate", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+        let (certificate, key) = (scratch.path().join("cert.pem"), scratch.path().join("key.pem"));
+        fs::write(&certificate, own.cert.pem()).expect("written");
+        fs::write(&key, own.signing_key.serialize_pem()).expect("written");
+        let config = format!("tls: {{cert_file: {certificate:?}, key_file: {key:?}}}");
+        let server = Server::start_with(scratch.path(), 0, &config);
+        let (place, mut kinds) = (scratch.path().join("orders"), server.kinds());
+        let pipeline = create(&place, &server.text("").replace("nats://", "tls://"), &kinds);
+        publish(&pipeline, ["1".to_owned()]);
+        await_error(&pipeline, "certificate");
+        pipeline.stop(LONG);
+        drop(pipeline);
+        let targets = vec!["127.0.0.1".to_owned()];
+        kinds
+            .allow(&Allowed { targets, authorities: vec![certificate], ..Allowed::default() })
+            .expect("valid");
+        let pipeline = Pipeline::open(&place, &kinds).expect("opened");
+        settle(&pipeline);
+        assert_eq!(pipeline.status().stages[0].handled, 1);
     });
 }
 

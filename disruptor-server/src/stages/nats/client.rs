@@ -1,0 +1,187 @@
+//! A connection that publishes to NATS, and learns whether the server has taken the messages.
+//!
+//! Core NATS doesn't acknowledge messages. But a server handles a connection's operations in order, so its
+//! `PONG` follows the `-ERR` of every message that it has refused, and needs no permission. `async-nats`
+//! can't wait for a `PONG`, and reconnects without saying which messages were lost.
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use serde::{Deserialize, Serialize};
+
+/// The longest line or reply that is read. Acknowledgements have about 50 bytes.
+const MAX_READ_BYTES: usize = 1 << 20;
+
+/// What the client says about itself.
+#[derive(Serialize)]
+pub(super) struct Login<'a> {
+    pub(super) name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) auth_token: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) user: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pass: Option<&'a str>,
+}
+
+/// What the server says about itself.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Info {
+    max_payload: usize,
+    headers: bool,
+    tls_required: bool,
+    tls_available: bool,
+}
+
+/// A message for one of the client's subscriptions.
+pub(super) struct Reply {
+    pub(super) subject: String,
+    /// Whether the server says that nobody has subscribed to the request's subject.
+    pub(super) has_no_responders: bool,
+    pub(super) payload: Vec<u8>,
+}
+
+trait Duplex: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Duplex for T {}
+
+pub(super) struct Client {
+    stream: BufReader<Box<dyn Duplex>>,
+    /// Operations that aren't sent yet.
+    pending: Vec<u8>,
+    timeout: Duration,
+    /// When the client last sent operations.
+    sent_at: Instant,
+    /// The size of the largest message that the server takes, with its headers.
+    pub(super) max_payload: usize,
+}
+
+impl Client {
+    /// Connects and logs in. `tls` is used if the caller or the server requires it.
+    pub(super) fn connect(
+        addresses: &[SocketAddr],
+        (host, needs_tls): (&str, bool),
+        tls: impl FnOnce() -> ClientConfig,
+        login: &Login<'_>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let mut connected = Err(ErrorKind::AddrNotAvailable.into());
+        for address in addresses {
+            connected = connected.or_else(|_| TcpStream::connect_timeout(address, timeout));
+        }
+        let socket = connected?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        // The server sends nothing after this line until the client does.
+        let line = read_line(&mut BufReader::new(&socket))?;
+        let info = line.strip_prefix("INFO").and_then(|info| serde_json::from_str::<Info>(info).ok());
+        let info = info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))?;
+        if !info.headers {
+            return Err(io::Error::other("it doesn't support headers; use nats-server 2.2 or later"));
+        }
+        let stream: Box<dyn Duplex> = if info.tls_required || needs_tls && info.tls_available {
+            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+            let connection = ClientConnection::new(Arc::new(tls()), name).map_err(io::Error::other)?;
+            Box::new(StreamOwned::new(connection, socket))
+        } else if needs_tls {
+            return Err(io::Error::other("it doesn't offer TLS; turn that on, or write `nats://`"));
+        } else {
+            Box::new(socket)
+        };
+        let mut options = serde_json::to_value(login)?;
+        for (option, is_on) in [("verbose", false), ("headers", true), ("no_responders", true)] {
+            options[option] = is_on.into();
+        }
+        let (stream, pending) = (BufReader::new(stream), format!("CONNECT {options}\r\n").into_bytes());
+        let mut client =
+            Self { stream, pending, timeout, sent_at: Instant::now(), max_payload: info.max_payload };
+        client.confirm()?;
+        Ok(client)
+    }
+
+    pub(super) fn idle_for(&self) -> Duration {
+        self.sent_at.elapsed()
+    }
+
+    pub(super) fn subscribe(&mut self, subject: &str) -> io::Result<()> {
+        write!(self.pending, "SUB {subject} 1\r\n")?;
+        self.confirm()
+    }
+
+    /// Queues a message. `reply` may be empty, and `headers` is the whole block, from `NATS/1.0` on.
+    pub(super) fn publish(&mut self, subject: &str, reply: &str, headers: &str, data: &[u8]) {
+        let sizes = (headers.len(), headers.len() + data.len());
+        let space = if reply.is_empty() { "" } else { " " };
+        let head = format!("HPUB {subject}{space}{reply} {} {}\r\n{headers}", sizes.0, sizes.1);
+        for part in [head.as_bytes(), data, b"\r\n"] {
+            self.pending.extend_from_slice(part);
+        }
+    }
+
+    /// Sends what is queued, and waits until the server has accepted all of it.
+    pub(super) fn confirm(&mut self) -> io::Result<()> {
+        self.pending.extend_from_slice(b"PING\r\n");
+        self.send()?;
+        while self.receive()?.is_some() {}
+        Ok(())
+    }
+
+    /// Sends what is queued. The timeout for what [`receive`](Self::receive) returns starts here.
+    pub(super) fn send(&mut self) -> io::Result<()> {
+        self.sent_at = Instant::now();
+        let pending = std::mem::take(&mut self.pending);
+        self.write(&pending)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let stream = self.stream.get_mut();
+        stream.write_all(bytes).and_then(|()| stream.flush())
+    }
+
+    /// Returns the next reply, or `None` for a `PONG`. An `-ERR` is an error.
+    pub(super) fn receive(&mut self) -> io::Result<Option<Reply>> {
+        while self.sent_at.elapsed() < self.timeout {
+            let line = read_line(&mut self.stream)?;
+            let size = |text: &str| text.parse().ok().filter(|size| *size <= MAX_READ_BYTES);
+            let (subject, headers, total) = match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+                ["PONG"] => return Ok(None),
+                ["PING"] => {
+                    self.write(b"PONG\r\n")?;
+                    continue;
+                }
+                ["INFO" | "+OK", ..] => continue,
+                ["-ERR", ..] => return Err(io::Error::other(line[4..].trim().trim_matches('\'').to_owned())),
+                ["MSG", subject, .., total] => (subject, Some(0), size(total)),
+                ["HMSG", subject, .., headers, total] => (subject, size(headers), size(total)),
+                _ => ("", None, None),
+            };
+            let Some((headers, total)) = headers.zip(total).filter(|(headers, total)| headers <= total)
+            else {
+                return Err(io::Error::other(format!("unexpected response `{:.80}`", line.trim())));
+            };
+            let mut message = vec![0; total + 2];
+            self.stream.read_exact(&mut message)?;
+            return Ok(Some(Reply {
+                subject: subject.to_owned(),
+                has_no_responders: message[..headers].starts_with(b"NATS/1.0 503"),
+                payload: message[headers..total].to_vec(),
+            }));
+        }
+        Err(ErrorKind::TimedOut.into())
+    }
+}
+
+fn read_line(reader: &mut impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    reader.take(MAX_READ_BYTES as u64).read_until(b'\n', &mut line)?;
+    if !line.ends_with(b"\n") {
+        return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection"));
+    }
+    Ok(String::from_utf8_lossy(&line).into_owned())
+}

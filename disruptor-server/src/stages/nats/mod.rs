@@ -1,0 +1,288 @@
+//! Publishes events to a subject of NATS, or through it to a stream of JetStream.
+
+mod client;
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
+use std::net::ToSocketAddrs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_api::{NatsStage, Secret};
+use disruptor_engine::Event;
+use serde::Deserialize;
+use ureq::http::Uri;
+
+use super::deliveries::delivery_id;
+use super::handler::{Failure, Handler, Recipe, Taken};
+use super::targets::Origin;
+use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions};
+use crate::outgoing::tls_config;
+use client::{Client, Login};
+
+/// The length of the longest subject.
+const MAX_SUBJECT_BYTES: usize = 255;
+
+/// A connection that was idle for longer is checked before a batch is sent.
+const MAX_UNCHECKED_IDLE: Duration = Duration::from_secs(1);
+
+struct Nats {
+    stage: NatsStage,
+    permissions: Arc<Permissions>,
+    /// The pipeline and the stage.
+    source: String,
+    /// The subjects of JetStream's acknowledgements are this and a number.
+    inbox: String,
+    /// The next such number.
+    requests: u64,
+    messages: Vec<Message>,
+    size: usize,
+    client: Option<Client>,
+}
+
+struct Message {
+    headers: String,
+    data: Vec<u8>,
+}
+
+/// JetStream's reply to a message. A refusal names the stream too, so it is tried first.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Ack {
+    Refused {
+        error: Refusal,
+    },
+    Stored {
+        #[serde(rename = "stream")]
+        _stream: String,
+        #[serde(rename = "seq")]
+        _sequence: u64,
+    },
+}
+
+#[derive(Deserialize)]
+struct Refusal {
+    code: u16,
+    #[serde(default)]
+    description: String,
+}
+
+/// Returns the host and port in the address of a NATS server.
+fn origin(url: &str) -> Result<(Origin, bool), String> {
+    let uri = url.parse::<Uri>().map_err(|error| error.to_string())?;
+    let is_tls = match uri.scheme_str() {
+        Some("nats") => false,
+        Some("tls") => true,
+        _ => return Err("it must begin with `nats://` or `tls://`".to_owned()),
+    };
+    let authority = uri.authority().ok_or("it has no host")?;
+    if authority.as_str().contains('@') {
+        return Err("a name and password can't be in it; use the keys `user` and `password`".to_owned());
+    }
+    Ok((Origin::new(authority, 4222), is_tls))
+}
+
+impl<'a> Kind<'a> for &'a NatsStage {
+    fn name(&self) -> &'static str {
+        "nats"
+    }
+
+    fn check(&self, check: &mut Check<'_>) {
+        match origin(&self.url) {
+            Ok((origin, _)) => check.origin(&origin),
+            Err(reason) => {
+                let text = format!("`{}` is not the URL of a NATS server: {reason}", self.url.escape_debug());
+                check.error("/url", text, "write it as in `nats://127.0.0.1:4222`");
+            }
+        }
+        let is_token = |part: &str| {
+            !["", "*", ">"].contains(&part)
+                && !part.contains(|it: char| it.is_whitespace() || it.is_control())
+        };
+        if self.subject.len() > MAX_SUBJECT_BYTES || !self.subject.split('.').all(is_token) {
+            let text = format!("`{}` can't be a subject to publish to", self.subject.escape_debug());
+            check.error("/subject", text, "write words with dots between them, as in `orders.new`");
+        }
+        if self.user.is_some() != self.password.is_some() {
+            let (there, missing) =
+                if self.user.is_some() { ("user", "password") } else { ("password", "user") };
+            check.error(
+                &format!("/{there}"),
+                format!("`{there}` needs `{missing}`"),
+                format!("add `{missing}`"),
+            );
+        }
+        check.batch(self.batch);
+        check.timeout(self.timeout.0);
+    }
+
+    fn build(&self, context: &Context<'_>) -> Recipe {
+        let (stage, source) = (NatsStage::clone(self), context.source());
+        let permissions = Arc::clone(&context.environment.permissions);
+        Recipe::new(move || {
+            Ok(Nats {
+                stage: stage.clone(),
+                permissions: Arc::clone(&permissions),
+                source: source.clone(),
+                // The hasher has random keys, so no other client has this inbox.
+                inbox: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
+                requests: 0,
+                messages: Vec::new(),
+                size: 0,
+                client: None,
+            })
+        })
+    }
+
+    fn secrets(&self) -> Vec<(String, &'a Secret)> {
+        let secrets = [("/token", &self.token), ("/password", &self.password)];
+        secrets.into_iter().filter_map(|(pointer, it)| Some((pointer.to_owned(), it.as_ref()?))).collect()
+    }
+
+    fn targets(&self) -> Vec<(String, &'a str)> {
+        Vec::new()
+    }
+}
+
+impl Nats {
+    fn failed(&self, action: &str, error: &io::Error) -> Failure {
+        let reason = match error.kind() {
+            ErrorKind::TimedOut | ErrorKind::WouldBlock => {
+                format!("no response in {}", humantime::format_duration(self.stage.timeout.0))
+            }
+            _ => error.to_string(),
+        };
+        Failure::Wait(format!("cannot {action} the NATS server {}: {reason}", self.stage.url))
+    }
+
+    fn connect(&self) -> io::Result<Client> {
+        let (origin, is_tls) = origin(&self.stage.url).map_err(io::Error::other)?;
+        let found: Vec<_> = (origin.host.as_str(), origin.port).to_socket_addrs()?.collect();
+        let addresses = self.permissions.targets.select(&origin, &found).map_err(io::Error::other)?;
+        let login = Login {
+            name: &self.source,
+            auth_token: self.stage.token.as_ref().map(Secret::reveal),
+            user: self.stage.user.as_deref(),
+            pass: self.stage.password.as_ref().map(Secret::reveal),
+        };
+        let tls = || tls_config(&self.permissions.authorities);
+        let mut client =
+            Client::connect(&addresses, (&origin.host, is_tls), tls, &login, self.stage.timeout.0)?;
+        if self.stage.jetstream {
+            client.subscribe(&format!("{}*", self.inbox)).map_err(|error| {
+                io::Error::other(format!(
+                    "{error}; `jetstream` needs the permission to subscribe to `_INBOX.>`"
+                ))
+            })?;
+        }
+        Ok(client)
+    }
+
+    /// Publishes the batch, and returns when the server has taken all of it.
+    fn publish(&mut self, client: &mut Client) -> Result<(), Failure> {
+        let size = |message: &Message| message.headers.len() + message.data.len();
+        if let Some(size) = self.messages.iter().map(size).find(|size| *size > client.max_payload) {
+            let most = client.max_payload;
+            let reason =
+                format!("the message has {size} bytes, and the NATS server's `max_payload` is {most}");
+            return Err(Failure::Event(reason));
+        }
+        // Each attempt has new numbers, so that a late acknowledgement confirms no other message.
+        let numbers = self.requests..self.requests + self.messages.len() as u64;
+        self.requests = numbers.end;
+        for (number, message) in numbers.clone().zip(&self.messages) {
+            let reply = if self.stage.jetstream { format!("{}{number}", self.inbox) } else { String::new() };
+            client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
+        }
+        if self.stage.jetstream {
+            self.await_acks(client, numbers.collect())
+        } else {
+            client.confirm().map_err(|error| self.failed("publish to", &error))
+        }
+    }
+
+    fn await_acks(&self, client: &mut Client, mut waiting: BTreeSet<u64>) -> Result<(), Failure> {
+        let failed = |error| self.failed("publish to JetStream on", &error);
+        client.send().map_err(failed)?;
+        while !waiting.is_empty() {
+            let Some(reply) = client.receive().map_err(failed)? else { continue };
+            let number = reply.subject.strip_prefix(&self.inbox).and_then(|number| number.parse().ok());
+            let Some(number) = number.filter(|number| waiting.contains(number)) else { continue };
+            if reply.has_no_responders {
+                return Err(Failure::Wait(format!(
+                    "no stream of JetStream takes the subject `{}`: create one, or leave `jetstream` out",
+                    self.stage.subject
+                )));
+            }
+            match serde_json::from_slice(&reply.payload) {
+                Ok(Ack::Refused { error: Refusal { code, description } }) => {
+                    let reason = format!("JetStream refuses the message: {description}");
+                    // Other codes say that the stream is full or unavailable, whatever the message is.
+                    return Err(if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) });
+                }
+                Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
+                // Another subscriber to the subject has replied.
+                Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Handler for Nats {
+    fn batch(&self) -> usize {
+        self.stage.batch as usize
+    }
+
+    fn is_full(&self) -> bool {
+        self.size >= MAX_BATCH_BYTES
+    }
+
+    fn begin(&mut self) {
+        self.messages.clear();
+        self.size = 0;
+    }
+
+    fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        let mut headers = format!("NATS/1.0\r\nDisruptor-Sequence: {}\r\n", event.sequence);
+        if self.stage.jetstream {
+            headers += &format!("Nats-Msg-Id: {}\r\n", delivery_id(&self.source, event));
+        }
+        self.size += event.payload().len();
+        self.messages.push(Message { headers: headers + "\r\n", data: event.payload().to_vec() });
+        Ok(Taken::Passed)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        if self.messages.is_empty() {
+            return Ok(());
+        }
+        // Nobody answers the server's pings between batches, so it closes idle connections after a while.
+        let is_alive =
+            |client: &mut Client| client.idle_for() < MAX_UNCHECKED_IDLE || client.confirm().is_ok();
+        let mut client = match self.client.take().and_then(|mut it| is_alive(&mut it).then_some(it)) {
+            Some(client) => client,
+            None => self.connect().map_err(|error| self.failed("connect to", &error))?,
+        };
+        self.publish(&mut client)?;
+        // After a failure the next attempt connects again, and resolves the name again.
+        self.client = Some(client);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_needs_a_scheme_and_has_a_default_port() {
+        let found = |url| origin(url).map(|(origin, is_tls)| (origin.host, origin.port, is_tls));
+        assert_eq!(found("nats://127.0.0.1"), Ok(("127.0.0.1".to_owned(), 4222, false)));
+        assert_eq!(found("tls://Nats.example.com:4443"), Ok(("nats.example.com".to_owned(), 4443, true)));
+        for wrong in ["127.0.0.1:4222", "http://127.0.0.1", "nats://a:b@127.0.0.1", ""] {
+            assert!(found(wrong).is_err(), "{wrong}");
+        }
+    }
+}
