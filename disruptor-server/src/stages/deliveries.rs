@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::{Event, Message, PublishError, Sequence};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::handler::Failure;
 use super::neighbours::Neighbours;
@@ -18,6 +19,9 @@ use crate::inlet::{Inlet, InletError};
 /// The number of events that a target may take in before the stage's position is stored: a part of those
 /// whose ids it knows.
 const MOST_UNSTORED: Sequence = 25_000;
+
+/// How the ids of routed events begin.
+const ID_PREFIX: &str = "route/";
 
 /// Publishes events to other pipelines in batches.
 pub(super) struct Deliveries {
@@ -36,6 +40,9 @@ struct Target {
     /// The sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     last: Sequence,
+    /// The source's sequence of the last event that waits, and of the last one that has arrived.
+    newest: Option<Sequence>,
+    delivered: Option<Sequence>,
 }
 
 /// An event that waits for its publication. Servers send it to each other, so its fields are a format.
@@ -72,11 +79,17 @@ impl Delivery {
     }
 }
 
-/// Returns an id that this event has in every target, however often it is sent there. It includes the time,
-/// because a pipeline that was deleted and created again counts from 0.
+/// Returns an id that this event has in every target, however often it is sent there.
+///
+/// A pipeline that was deleted and created again counts from 0, so the id includes the time. A routed event
+/// keeps a time that its whole batch shares, so its own id goes in too.
 pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    format!("{source}/{}/{time:x}", event.sequence)
+    let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {
+        return format!("{source}/{}/{time:x}", event.sequence);
+    };
+    let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
+    format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }
 
 impl Deliveries {
@@ -100,7 +113,7 @@ impl Deliveries {
         let (data, is_json) = data.unwrap_or((event.payload(), event.is_json()));
         let owned = |text: Option<&str>| text.map(str::to_owned);
         let delivery = Delivery {
-            id: format!("route/{}", delivery_id(&self.source, event)),
+            id: format!("{ID_PREFIX}{}", delivery_id(&self.source, event)),
             data: data.to_vec(),
             is_json,
             time: event.time(),
@@ -114,7 +127,15 @@ impl Deliveries {
         if !self.targets.contains_key(target) {
             self.targets.insert(target.to_owned(), Target::default());
         }
-        self.targets.get_mut(target).expect("it was just added").waiting.push(delivery);
+        let target = self.targets.get_mut(target).expect("it was just added");
+        target.waiting.push(delivery);
+        target.newest = Some(event.sequence);
+    }
+
+    /// Whether the target has this event already. A batch is retried for as long as another target fails, and
+    /// this one may forget the ids meanwhile.
+    pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
+        self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
 
     /// Finds the pipelines for which something waits, or says which one is missing.
@@ -156,13 +177,13 @@ impl Deliveries {
                 Ok(last) => {
                     let first = last + 1 - target.waiting.len() as Sequence;
                     target.first_unstored.get_or_insert(first);
-                    target.last = last;
+                    (target.last, target.delivered) = (last, target.newest);
                     target.waiting.clear();
                 }
                 Err(error) => {
                     if error == InletError::Refused(PublishError::Closed) {
                         // There may be a new pipeline with this name.
-                        target.inlet = None;
+                        (target.inlet, target.first_unstored) = (None, None);
                     }
                     let reason = format!("cannot publish to the pipeline `{name}`: {error}");
                     return Err(if error.is_lasting() {

@@ -112,7 +112,9 @@ impl Handler for Route {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        if let Some(target) = self.router.choose(event)? {
+        if let Some(target) = self.router.choose(event)?
+            && !self.deliveries.has_delivered(target, event.sequence)
+        {
             self.deliveries.add(target, event, None);
         }
         Ok(Taken::Passed)

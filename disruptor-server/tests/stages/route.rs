@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use disruptor_engine::Start;
+use disruptor_engine::{Message, Start};
 use disruptor_server::pipeline::{Pipeline, StageKinds};
 use progress::{LONG, Patience, within};
 
@@ -69,6 +69,59 @@ fn events_for_a_missing_pipeline_wait_and_say_so() {
         publish(&orders, ["2".to_owned()]);
         settle(&orders);
         assert_eq!(events(&audit), ["2"]);
+    });
+}
+
+#[test]
+fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
+    within("a recreated pipeline in the middle doesn't repeat ids", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let kinds = StageKinds::default();
+        let route = |from: &str, to: &str| {
+            let text = format!("name: {from}\nstages: {{copy: {{route: {{to: {to}}}}}}}");
+            create(&scratch.path().join(from), &text, &kinds)
+        };
+        let (first, last) =
+            (route("first", "middle"), create(&scratch.path().join("last"), "name: last", &kinds));
+        // Both events have the same time, as those of a batch do, and both get sequence 0 in the middle.
+        let time = std::time::SystemTime::now();
+        for data in ["1", "2"] {
+            let middle = route("middle", "last");
+            let receipt =
+                first.stream().publisher().publish(Message::new(data).time(time)).expect("published");
+            receipt.wait().expect("committed");
+            settle(&first);
+            settle(&middle);
+            middle.stop(LONG);
+            middle.delete().expect("deleted");
+        }
+        assert_eq!(events(&last), ["1", "2"]);
+    });
+}
+
+#[test]
+fn target_gets_a_batch_once_while_another_target_fails() {
+    within("a target gets a batch once while another target fails", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let kinds = StageKinds::default();
+        let create = |name: &str, more: &str| {
+            create(&scratch.path().join(name), &format!("name: {name}\n{more}"), &kinds)
+        };
+        let (a, b) = (create("a", ""), create("b", "producers: single"));
+        let turn = b.turn();
+        let orders = create("orders", "stages: {spread: {route: {by: ., cases: {'1': a, '2': b}}}}");
+        orders.stop(LONG);
+        publish(&orders, ["1", "2"].map(str::to_owned));
+        orders.start();
+        crate::await_error(&orders, "single producer");
+        assert_eq!(events(&a), ["1"]);
+        // The new pipeline knows no ids, like one that has taken in 100,000 events meanwhile.
+        a.delete().expect("deleted");
+        drop(a);
+        let a = create("a", "");
+        drop(turn);
+        settle(&orders);
+        assert_eq!((events(&a), events(&b)), (Vec::new(), vec!["2".to_owned()]));
     });
 }
 
