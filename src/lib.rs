@@ -3,7 +3,7 @@
 //!
 //! | feature | what it adds |
 //! |---|---|
-//! | `async` | futures that publish and poll, for any executor: `publish_async`, `poll_async` and their like |
+//! | `async` | futures that publish and poll, for any executor: `publish_async`, `poll_async` and others |
 //! | `prometheus` | `Metrics`, a collector for `prometheus-client` |
 //! | `serde` | `serde::Serialize` for snapshots and plans |
 //! | `tracing` | events for `tracing` from cold paths: starts, warnings, failures, skips, retries, ends |
@@ -33,20 +33,20 @@ pub use disruptor_runtime::*;
 /// ```
 ///
 /// # Chains
-/// `< a -> (b, c) -> d >`: `b` and `c` run side by side after `a`, and `d` after both. `a + b` runs two
-/// stages on one thread, `[a; 4]` runs four workers. A declaration may have several chains.
+/// `< a -> (b, c) -> d >`: `b` and `c` run in parallel after `a`, and `d` runs after both. `a + b` runs two
+/// stages on one thread, and `[a; 4]` runs four workers. A declaration may have several chains.
 ///
 /// # Stages
 /// `name(arguments) { options } = handler;`. Arguments are `&field`, `&mut field`, `&*`, `&mut *`, `&[*]`,
-/// `&mut [*]`, `sequence` and `end_of_batch`. A stage without a clause uses the function or variable of its
-/// name, which gets `(&event, sequence, end_of_batch)`.
+/// `&mut [*]`, `sequence` and `end_of_batch`. A stage without a clause uses the function or variable with the
+/// same name, which is called with `(&event, sequence, end_of_batch)`.
 #[doc = include_str!("settings.md")]
 ///
 /// The expression is a [`Pipeline`]: start it with [`run`](Pipeline::run) or [`spawn`](Pipeline::spawn). With
 /// `pub struct Orders;` in front it declares a type instead. The guide (`docs/guide.md`) has examples,
 /// `docs/language.md` is the reference, and `docs/compile-errors.md` has every error.
-// A macro by example around the procedural one, because only this crate knows its own path, whatever a user
-// renames it to.
+// A declarative macro that wraps the procedural one, because only this crate knows its own path, whatever a
+// user renames it to.
 #[macro_export]
 macro_rules! disruptor {
     ($($declaration:tt)*) => {
@@ -54,7 +54,7 @@ macro_rules! disruptor {
     };
 }
 
-/// What the macro's expansion uses. Not for use by hand.
+/// Used by the macro's expansion. Not for direct use.
 #[doc(hidden)]
 pub mod __private {
     pub use disruptor_macros::{declare, declare_for_editor, expand, expand_for_editor};

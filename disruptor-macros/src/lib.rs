@@ -1,8 +1,8 @@
 //! The procedural macro of `disruptor-pipeline`. Use it from there: `use disruptor_pipeline::disruptor;`.
 //!
-//! `disruptor-frontend` reads and checks declarations, and `disruptor-expand` turns them into code. Cargo
-//! builds both side by side. None of them needs `syn`: a declaration isn't Rust, and the Rust in it stays
-//! tokens.
+//! `disruptor-frontend` parses and checks declarations, and `disruptor-expand` turns them into code. Cargo
+//! builds the two in parallel. Neither needs `syn`: a declaration isn't Rust, and the Rust code in it is kept
+//! as tokens.
 
 use disruptor_expand::{expansion, for_editor, named_types};
 use disruptor_frontend::{clauses, is_named, read};
@@ -16,14 +16,15 @@ use quote::{quote, quote_spanned};
 /// macros can contain declarations.
 ///
 /// The result calls [`expand`] or, in an editor, [`expand_for_editor`]. rust-analyzer sets the configuration
-/// option `rust_analyzer` for the packages that a user works on. So the choice is made in the user's code:
-/// this library is the one that cargo built for rustc, and doesn't know who calls it.
+/// option `rust_analyzer` only for the packages that a user works on. The choice must therefore be made in
+/// the user's code: this library is the build that cargo made for rustc, and can't tell who calls it.
 #[proc_macro]
 pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     with_crate_path(input, |crate_path, input| {
-        // The choice is between two macros and not between two calls, because an editor shows what it doesn't
-        // compile in grey. The `allow` covers no code of the user. These aren't imports, because rustc
-        // expands imported macros later, and would report the errors of several declarations in reverse.
+        // The `cfg` selects between two macros rather than two calls, because an editor greys out code that
+        // it doesn't compile. The `allow` covers none of the user's code. These aren't imports, because rustc
+        // expands imported macros later, and would report the errors of several declarations in reverse
+        // order.
         let expansion = quote! {
             #[allow(unexpected_cfgs)]
             #[macro_use]
@@ -62,7 +63,7 @@ fn declared(crate_path: &TokenStream, input: TokenStream, expansion: &TokenStrea
     quote!(const _: () = { #expansion }; #types)
 }
 
-/// Expands a declaration for rustc: to the pipeline, or to what a named pipeline has beside its types.
+/// Expands a declaration for rustc: to the pipeline or, for a named pipeline, to everything except its types.
 #[doc(hidden)]
 #[proc_macro]
 pub fn expand(input: proc_macro::TokenStream) -> proc_macro::TokenStream {

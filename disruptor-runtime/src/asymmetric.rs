@@ -1,14 +1,15 @@
-//! Asymmetric fences: of two threads that must not miss each other, the one that runs rarely pays for both.
+//! Asymmetric fences: when two threads must not miss each other's stores, the rarely running thread pays the
+//! cost for both.
 //!
 //! Two threads that each store one word and then load the other's both need a fence in between (Dekker),
-//! which costs a publisher some ten nanoseconds per event. On Linux one side can do without: `membarrier`
-//! makes every running thread of the process pass a fence. Its caller therefore fences for the others, too,
-//! at whatever point of their program order they are. See "asymmetric fences" in the C++ paper P1202, and
-//! `membarrier(2)`.
+//! which costs a publisher about ten nanoseconds per event. On Linux, one side can skip its fence:
+//! `membarrier` makes every running thread of the process execute one. Its caller therefore also fences on
+//! behalf of the other threads, wherever they are in their program order. See "asymmetric fences" in the C++
+//! paper P1202, and `membarrier(2)`.
 //!
-//! If the system has no `membarrier`, both sides fence. If it stops offering it, as for a process that enters
-//! a sandbox, publishers fence as soon as they notice. Until then they may miss a parked thread, which
-//! therefore parks with a limit.
+//! If the kernel has no `membarrier`, both sides fence. If the call becomes unavailable later, for example
+//! when the process enters a sandbox, publishers start fencing as soon as they notice. Until then they may
+//! miss a parked thread, so threads park with a timeout.
 
 #[cfg(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle))))]
 pub(crate) use self::membarrier::{
@@ -23,7 +24,7 @@ pub(crate) use self::symmetric::{
 mod symmetric {
     use crate::sync::{Ordering, fence};
 
-    /// Fence of the side that runs often.
+    /// The fence for the side that runs often.
     #[inline(always)]
     pub(crate) fn light_fence() {
         fence(Ordering::SeqCst);
@@ -32,16 +33,16 @@ mod symmetric {
     /// Does nothing, as there is nothing to register with.
     pub(crate) fn register() {}
 
-    /// Does nothing, for the same reason.
+    /// Does nothing, as there is nothing to register with.
     pub(crate) fn register_between_processes() {}
 
-    /// Fence of the side that runs rarely. Returns true: no thread is missed.
+    /// The fence for the side that runs rarely. Returns true: no thread is missed.
     pub(crate) fn heavy_fence() -> bool {
         fence(Ordering::SeqCst);
         true
     }
 
-    /// Always false: nothing can refuse this fence.
+    /// Always false: this fence can't fail.
     pub(crate) fn is_refused() -> bool {
         false
     }
@@ -52,14 +53,14 @@ mod membarrier {
     use crate::sync::process::{AtomicBool, LazyLock, compiler_fence};
     use crate::sync::{Ordering, fence};
 
-    /// Whether the kernel fences for publishers, so that they don't need to. Set once, before the first
-    /// [`heavy_fence`] returns, and cleared if the kernel refuses.
+    /// Whether the kernel fences on behalf of publishers, so that they don't need to. Set once, before the
+    /// first [`heavy_fence`] returns, and cleared if the kernel rejects the call.
     static KERNEL_FENCES: AtomicBool = AtomicBool::new(false);
 
-    /// Whether the kernel has agreed to fence for us, and then refused.
+    /// Whether the kernel accepted the registration and later rejected a fence.
     static REFUSED: AtomicBool = AtomicBool::new(false);
 
-    /// Whether the kernel supports this, asked once.
+    /// Whether the kernel supports `membarrier`. Queried once.
     static REGISTERED: LazyLock<bool> = LazyLock::new(|| {
         let can = call(libc::MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED);
         // Relaxed: a thread that doesn't see this yet fences for itself, which is always correct.
@@ -67,8 +68,8 @@ mod membarrier {
         can
     });
 
-    /// Asks the kernel, unless that is done already. In a process with several threads the answer takes some
-    /// milliseconds, so ask early: a thread that is about to park holds a lock that publishers may need.
+    /// Registers with the kernel, unless already registered. In a multi-threaded process this takes a few
+    /// milliseconds, so call it early: a thread that is about to park holds a lock that publishers may need.
     pub(crate) fn register() {
         LazyLock::force(&REGISTERED);
     }
@@ -88,20 +89,20 @@ mod membarrier {
         BETWEEN_PROCESSES.store(true, Ordering::Relaxed);
     }
 
-    /// Fence of the side that runs often: one load of a word that hardly ever changes, instead of a real
+    /// The fence for the side that runs often: one load of a word that hardly ever changes, instead of a real
     /// fence.
     #[inline(always)]
     pub(crate) fn light_fence() {
         if KERNEL_FENCES.load(Ordering::Relaxed) {
-            // `heavy_fence` does this for the processor; the compiler must keep the order, too.
+            // `heavy_fence` provides the CPU ordering; the compiler must also preserve the order.
             compiler_fence(Ordering::SeqCst);
         } else {
             fence(Ordering::SeqCst);
         }
     }
 
-    /// Fence of the side that runs rarely. Returns false if the kernel refused, and a thread may be missed.
-    /// The kernel does that only if it was told to after the registration.
+    /// The fence for the side that runs rarely. Returns false if the kernel rejected the call, in which case
+    /// a thread may be missed. That happens only if the call was forbidden after registration.
     #[cold]
     pub(crate) fn heavy_fence() -> bool {
         fence(Ordering::SeqCst);
@@ -119,8 +120,8 @@ mod membarrier {
         false
     }
 
-    /// True once the kernel has refused. Publishers may then miss a parked thread, so no thread may park
-    /// without a limit.
+    /// True once the kernel has rejected a fence. Publishers may then miss a parked thread, so no thread may
+    /// park without a timeout.
     pub(crate) fn is_refused() -> bool {
         REFUSED.load(Ordering::Relaxed)
     }
@@ -159,8 +160,8 @@ mod tests {
         }
     }
 
-    /// Dekker's handshake, many times: the two sides never both miss the other's store. On two cores without
-    /// a fence, that happens in some of a thousand rounds.
+    /// Repeats Dekker's handshake many times: the two sides never both miss the other's store. On two cores
+    /// without a fence, they do so a few times in a thousand rounds.
     #[test]
     fn fences_let_at_least_one_of_two_threads_see_the_other() {
         const ROUNDS: u32 = 50_000;

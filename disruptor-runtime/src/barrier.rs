@@ -1,10 +1,10 @@
 //! Sequence barriers, as types: what a stage or a producer waits for.
 //!
 //! `After<3>` is the progress word of the fourth stage, `Workers<3, 2>` the words of a shard's two workers,
-//! `Head` what the producers have published. A pair waits for both of its sides, so the compiler unrolls the
-//! waits of a fan-in. Each barrier keeps the last value that it saw, and reads it again only when that is
-//! used up. After a poller that may be dropped, stages wait for `AfterPoller<3, …>` and producers for
-//! `PollerGate<3>`.
+//! and `Head` what the producers have published. A pair waits for both of its sides, so the compiler unrolls
+//! the waits of a fan-in. Each barrier caches the last value that it saw, and reloads it only after catching
+//! up with it. Downstream of a poller that may be dropped, stages wait for `AfterPoller<3, …>` and producers
+//! for `PollerGate<3>`.
 
 mod after_poller;
 
@@ -24,13 +24,13 @@ use crate::sync::{Ordering, thread};
 
 pub use after_poller::{AfterPoller, PollerGate};
 
-/// What a stage or a producer waits for. A clone waits for the same.
+/// What a stage or a producer waits for. A clone waits for the same words.
 pub trait Barrier<M>: Clone + Send {
-    /// True if this is what the producers have published, or may become that.
+    /// True if this barrier waits directly for the producers, now or after a poller is released.
     const FIRST: bool = false;
 
-    /// Returns the joined word of everything that this waits for, to a reader that has handled everything
-    /// below `next`. `most` bounds the search for more events.
+    /// Returns the joined word of everything that this barrier waits for, for a reader that has handled
+    /// everything below `next`. `most` bounds the search for more events.
     fn poll(&mut self, memory: &M, next: Sequence, most: usize) -> i64;
 
     /// Like `poll`, for readers that found nothing. If the pipeline is `closing`, this also sees an end that
@@ -41,15 +41,15 @@ pub trait Barrier<M>: Clone + Send {
     /// reader at `next`.
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>);
 
-    /// Parks until the words that haven't passed `next` have moved, the limit has passed, or `over` has
+    /// Parks until the words that haven't passed `next` have moved, the timeout has expired, or `over` has
     /// become true and all waiters were woken.
     fn park(&self, memory: &M, next: Sequence, limit: Option<Duration>, over: &dyn Fn() -> bool) {
         if limit == Some(Duration::ZERO) {
-            // There is no time to park, but other threads get their turn.
+            // There is no time left to park, so only yield to other threads.
             return thread::yield_now();
         }
         let begun = limit.map(|_| Instant::now());
-        // Wait for one word after the other, as all must move. This skips words that have moved already.
+        // Wait for each word in turn, because all must move. Words that have already moved are skipped.
         self.signals(memory, next, &mut |signal, has_progress| {
             let left = limit.zip(begun).map(|(limit, begun)| limit.saturating_sub(begun.elapsed()));
             if left != Some(Duration::ZERO) {
@@ -58,8 +58,8 @@ pub trait Barrier<M>: Clone + Send {
         });
     }
 
-    /// Registers a waker with the first word that hasn't passed `next`. Returns false, with none registered,
-    /// if all have, or if `over` returns true: poll again then.
+    /// Registers a waker with the first word that hasn't passed `next`. Returns false without registering if
+    /// all words have passed it, or if `over` returns true. The caller must then poll again.
     #[cfg(feature = "async")]
     fn register(
         &self,

@@ -8,18 +8,19 @@ use crate::sync::{Ordering, Weak, of_thread};
 // The shared ring that this thread works on, and the progress words of its stages.
 of_thread!(STAGES: Option<(Weak<dyn AnyMemory>, Vec<usize>)> = None);
 
-/// The position from which a stage of a shared ring gets events again after its process has died.
+/// The position from which events are redelivered to a stage of a shared ring after its process has died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Checkpoint {
-    /// Tells this ring from earlier and later ones with its name.
+    /// Distinguishes this ring from earlier and later rings with the same name.
     pub ring: u128,
-    /// The sequence at which the stage's present batch began.
+    /// The sequence at which the stage's current batch began.
     pub sequence: Sequence,
 }
 
 impl Checkpoint {
-    /// Returns the checkpoint of the stage that is calling, or `None` unless it has a thread in a shared ring.
+    /// Returns the checkpoint of the calling stage, or `None` if the calling thread doesn't run a stage of a
+    /// shared ring.
     #[must_use]
     pub fn current() -> Option<Self> {
         let stages = STAGES.take()?;

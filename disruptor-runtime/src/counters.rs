@@ -42,7 +42,7 @@ impl Counters {
         add(&self.waits, 1);
     }
 
-    /// Counts the polls of a finished wait that found no events.
+    /// Counts the empty polls of a finished wait.
     #[inline]
     pub(crate) fn waited(&self, looks: u32) {
         add(&self.looks, looks.into());
@@ -53,7 +53,7 @@ impl Counters {
         add(&self.parks, 1);
     }
 
-    /// Counts a rest after a small batch.
+    /// Counts a rest: a short delay after a small batch.
     pub(crate) fn rest(&self) {
         add(&self.rests, 1);
     }
@@ -63,12 +63,12 @@ impl Counters {
         add(&self.faults, 1);
     }
 
-    /// Counts a batch that is tried again.
+    /// Counts a retried batch.
     pub(crate) fn retry(&self) {
         add(&self.retries, 1);
     }
 
-    /// Counts events that are withheld from later stages.
+    /// Counts events that are withheld from downstream stages.
     pub(crate) fn withheld(&self, events: usize) {
         add(&self.withheld, events as u64);
     }
@@ -112,27 +112,28 @@ fn class(size: usize) -> usize {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StageCounters {
-    /// The number of events in finished batches, without gaps and events of other workers. A batch in which
+    /// The number of events in finished batches, excluding gaps and other workers' events. A batch in which
     /// the stage failed isn't counted; the cursor shows how far the stage got in it.
     pub events: u64,
     /// The number of finished batches.
     pub batches: u64,
     /// How often the stage found no events and began to wait.
     pub waits: u64,
-    /// How often the stage polled in vain during its finished waits.
+    /// The number of empty polls during the stage's finished waits.
     pub looks: u64,
     /// How often the stage parked.
     pub parks: u64,
-    /// How often the stage rested after a small batch, because that makes a dense stream faster, or to try
-    /// whether it does. See [`Wait::gathers`](crate::wait::Wait::gathers).
+    /// How often the stage rested (delayed briefly) after a small batch, either because that speeds up a
+    /// dense stream or to test whether it does. See [`Wait::gathers`](crate::wait::Wait::gathers).
     pub rests: u64,
     /// How many errors the handler returned. Panics aren't counted.
     pub faults: u64,
-    /// How often the stage tried a batch again.
+    /// How often the stage retried a batch.
     pub retries: u64,
-    /// How many events the stage skipped because its handler failed on them. Later stages still see them.
+    /// How many events the stage skipped because its handler failed on them. Downstream stages still see
+    /// them.
     pub skipped: u64,
-    /// How many events the stage withheld from later stages.
+    /// How many events the stage withheld from downstream stages.
     pub withheld: u64,
     /// The sizes of the finished batches.
     pub batch_sizes: BatchSizes,
@@ -177,7 +178,7 @@ impl BatchSizes {
         bounds.chain([(f64::INFINITY, self.0[bounded..].iter().sum())]).collect()
     }
 
-    /// The number of all batches.
+    /// The total number of batches.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.0.iter().sum()

@@ -10,10 +10,10 @@ use crate::Sequence;
 use crate::failure::{Cause, Failure};
 use crate::sync::Arc;
 
-/// The pipeline takes no more events, because a stage failed or somebody ended it.
+/// The pipeline accepts no more events, because a stage failed or the pipeline was shut down.
 ///
-/// The text says why. After a failure, [`failure`](Self::failure) returns the stage, the sequence and the
-/// cause. The error is a single pointer, so returning it costs little.
+/// The message gives the reason. After a failure, [`failure`](Self::failure) returns the stage, the sequence
+/// and the cause. The error is a single pointer, so returning it is cheap.
 #[derive(Clone, Debug)]
 pub struct Closed(Arc<Why>);
 
@@ -128,10 +128,11 @@ impl fmt::Display for Closed {
     }
 }
 
-/// A hint in an error of rustc, and nothing else.
+/// Exists only to put a hint into a rustc error message.
 ///
 /// If a closure for [`run`](crate::Pipeline::run) uses `?` and ends in `Ok(())`, rustc can't infer its error
-/// type. It then lists the types into which `?` could turn a [`Closed`]. One of them tells what to write.
+/// type. It then lists the types into which `?` could convert a [`Closed`]. The name of this module's type
+/// shows the user what to write.
 pub mod end_the_closure_with {
     use std::marker::PhantomData;
 
@@ -163,7 +164,7 @@ pub enum TryPublishError {
          ring"
     )]
     Full,
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -174,7 +175,7 @@ pub enum BatchError {
     /// The batch is larger than the ring.
     #[error(transparent)]
     TooLarge(#[from] TooLarge),
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -188,7 +189,7 @@ pub enum TryBatchError {
     /// The ring has too few free slots. Nothing was written.
     #[error("the ring has too few free slots for this batch: try again later, or publish a smaller batch")]
     Full,
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -214,7 +215,7 @@ pub enum TimedPublishError {
         /// How long the producer waited.
         waited: Duration,
     },
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -234,7 +235,7 @@ pub enum TimedBatchError {
         /// How long the producer waited.
         waited: Duration,
     },
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -264,8 +265,9 @@ pub struct TooLarge {
 /// A stage or a poller failed because its own thread published into the full ring. That thread would have to
 /// free a slot itself, so it would wait forever.
 ///
-/// Find this error as the [`Cause::Error`] of the [`Failure`], with `downcast_ref::<OwnRing>()`. To avoid it,
-/// publish there with [`try_publish`](crate::Producer::try_publish), or send the events to a second pipeline.
+/// This error is the [`Cause::Error`] of the [`Failure`]; get it with `downcast_ref::<OwnRing>()`. To avoid
+/// it, use [`try_publish`](crate::Producer::try_publish) on that thread, or send the events to a second
+/// pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
     "its thread publishes into its own ring, whose {ring} slots are full, and would wait for itself forever: \
@@ -277,11 +279,11 @@ pub struct OwnRing {
     pub ring: usize,
 }
 
-/// Why a pipeline didn't start. No thread of it is left, and no event was handled.
+/// Why a pipeline didn't start. None of its threads is left running, and no event was handled.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum SpawnError {
-    /// A stage names a core that this machine doesn't have or has switched off.
+    /// A stage names a core that doesn't exist on this machine or is offline.
     #[error(
         "stage `{stage}` cannot be pinned to core {core}: the cores of this machine are {}",
         list(.cores)
@@ -305,7 +307,7 @@ pub enum SpawnError {
         /// The cores that the setting names.
         cores: Vec<usize>,
     },
-    /// The system refused to pin a stage's thread to its core.
+    /// The OS refused to pin a stage's thread to its core.
     #[error(
         "the system refused to pin stage `{stage}` to core {core}: check which cores this process may use \
          (`taskset -cp $$`, the container's cpuset)"
@@ -331,7 +333,7 @@ pub enum SpawnError {
         /// The requested priority.
         priority: u8,
     },
-    /// The stack size for the stages' threads is too small for any stage, or larger than any memory.
+    /// The stack size for the stages' threads is too small for any stage, or too large for any machine.
     #[error("a stage cannot have a stack of {bytes} bytes: choose 65536 to 1099511627776")]
     StackSize {
         /// The requested size in bytes.
@@ -347,7 +349,7 @@ pub enum SpawnError {
         /// The number of slots in the ring.
         ring: usize,
     },
-    /// The name for a stage's thread contains a NUL character, which the system doesn't allow.
+    /// The name for a stage's thread contains a NUL character, which the OS doesn't allow.
     #[error("stage `{stage}` cannot have the thread name {name:?}: remove the NUL character")]
     ThreadName {
         /// The stage's name.
@@ -355,7 +357,8 @@ pub enum SpawnError {
         /// The requested name.
         name: String,
     },
-    /// The stage's handler is [`Elsewhere`](crate::Elsewhere), and the pipeline starts in this process alone.
+    /// The stage's handler is [`Elsewhere`](crate::Elsewhere), but the pipeline was started as a
+    /// single-process pipeline.
     #[error(
         "stage `{stage}` runs `Elsewhere`: start the pipeline with `create` or `attach` of the crate \
          `disruptor-ipc`, or give the stage a handler"
@@ -365,17 +368,20 @@ pub enum SpawnError {
         stage: &'static str,
     },
     /// Some stages of a thread run in this process, and others in another.
-    #[error("`{}` share a thread, so they run in one process: give all of them, or none", stages.join(" + "))]
+    #[error(
+        "`{}` share a thread, so they run in one process: select all of them for this process, or none",
+        stages.join(" + ")
+    )]
     SplitThread {
         /// The stages of the thread.
         stages: Vec<String>,
     },
-    /// The system couldn't start a stage's thread.
+    /// The OS couldn't start a stage's thread.
     #[error("the system could not start a thread for stage `{stage}`: {source}")]
     Thread {
         /// The stage's name.
         stage: &'static str,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
 }

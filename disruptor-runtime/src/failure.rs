@@ -54,8 +54,8 @@ impl Failure {
         self.0.stage
     }
 
-    /// The sequence of the event at which the stage failed. For a handler of slices, that of the slice's
-    /// first event.
+    /// The sequence of the event at which the stage failed. For a slice handler, this is the slice's first
+    /// event.
     #[must_use]
     pub fn sequence(&self) -> Sequence {
         self.0.sequence
@@ -153,12 +153,12 @@ impl fmt::Debug for Cause {
 
 /// An error that a handler returned, as shown to the stage's [`OnError`](crate::OnError) policy.
 ///
-/// A panic is no fault. It always stops the pipeline, as the handler's state may be broken.
+/// A panic is not a `Fault`. It always stops the pipeline, because the handler's state may be corrupt.
 #[derive(Debug)]
 pub struct Fault<'a> {
     /// The name of the stage.
     pub stage: &'static str,
-    /// The sequence of the event that failed. For a handler of slices, that of the slice's first event.
+    /// The sequence of the event that failed. For a slice handler, this is the slice's first event.
     pub sequence: Sequence,
     /// The error that the handler returned.
     pub error: &'a (dyn Error + Send + Sync + 'static),

@@ -8,7 +8,7 @@ use crate::failure::BoxError;
 /// Wraps an error so that it stops the pipeline, whatever the stage's `on_error` says.
 ///
 /// Use it in handlers whose errors must not be skipped. A journal whose disk has failed, for example, must
-/// not let through events that it doesn't hold. [`Failure::cause`](crate::Failure::cause) returns the inner
+/// not pass on events that it hasn't stored. [`Failure::cause`](crate::Failure::cause) returns the inner
 /// error.
 ///
 /// An error is also fatal if a `Fatal` is anywhere among its [sources](Error::source).

@@ -10,16 +10,16 @@
 //! | `barrier` | what a stage or a producer waits for, as types |
 //! | [`wait`], `signal`, `asymmetric` | wait strategies, and how parked threads are woken |
 //! | `stage` | handlers, the stage loop, and error policies |
-//! | `poller` | stages that a thread of the user drives |
+//! | `poller` | stages that one of the user's threads drives |
 //! | `pipeline`, `placement`, `stack`, `type_tokens` | from a declaration to threads on cores |
-//! | `running`, `monitor`, `control`, `stage_list` | watching and ending a running pipeline |
+//! | `running`, `monitor`, `control`, `stage_list` | monitoring and stopping a running pipeline |
 //! | `processes`, `segment`, `member`, `notes`, `tap` | what `disruptor-ipc` needs for several processes |
 //! | `error`, `failure`, `fatal`, `panics`, `self_publish` | errors, and what a pipeline does about them |
 //! | `counters`, `snapshot`, `metrics`, `reports`, `run_plan`, `text_table` | what users can observe |
 //! | [`dynamic`] | pipelines that are built at run time |
 //! | `sync`, `model` | the only source of atomics, locks and threads, and the models that check their use |
 
-// Models leave out `run`, and everything that asks the machine about itself.
+// Model builds omit `run`, and everything that queries the hardware or the OS.
 #![cfg_attr(any(disruptor_loom, disruptor_shuttle), allow(dead_code, unused_imports))]
 
 #[cfg(not(target_pointer_width = "64"))]
@@ -129,8 +129,8 @@ pub mod producers {
 /// with [`Closed`].
 pub type Sequence = i64;
 
-/// Called by the code that the macro writes. Not for direct use: the macro's checks keep the promises that
-/// these functions require.
+/// Called by the code that the macro generates. Not for direct use: the macro's checks uphold the
+/// preconditions of these functions.
 #[doc(hidden)]
 pub mod __private {
     // The items of the standard library that the macro's code uses. It takes them from here, because the

@@ -1,9 +1,9 @@
-//! Which events a stage withholds from later stages: one bit per slot.
+//! Which events a stage withholds from downstream stages: one bit per slot.
 //!
 //! Only the stage's thread writes its marks, and it does so before it stores its word with
-//! [`HOLES`](crate::progress::HOLES). Every thread that has read that word, or the word of a stage that has,
-//! sees the marks. A bit is reused for the next event in its slot, which isn't published before every later
-//! stage has handled the last one.
+//! [`HOLES`](crate::progress::HOLES). A thread sees the marks if it has read that word, or the word of any
+//! stage that has read it. A bit is reused for the next event in its slot, which isn't published until every
+//! downstream stage has handled the previous event.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::sync::{AtomicU64, OnceLock, Ordering};
 const BITS: usize = u64::BITS as usize;
 
 /// The number of marks of a stage in a small ring.
-pub(crate) const LEAST_MARKS: usize = BITS;
+pub(crate) const MIN_MARKS: usize = BITS;
 
 /// The marks of a stage; empty until [`make`](Self::make) is called.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct Marks(OnceLock<Words>);
 enum Words {
     /// Only this process uses them.
     Own(Box<[AtomicU64]>),
-    /// They lie in a segment that several processes share.
+    /// They are stored in a segment that several processes share.
     Shared(&'static [AtomicU64]),
 }
 
@@ -38,7 +38,7 @@ impl Marks {
         Self(OnceLock::from(Words::Shared(unsafe { &*words })))
     }
 
-    /// Creates marks for a ring of `slots` slots, unless there are some.
+    /// Creates marks for a ring of `slots` slots, unless they already exist.
     pub(crate) fn make(&self, slots: usize) {
         self.0.get_or_init(|| Words::Own((0..slots.div_ceil(BITS)).map(|_| AtomicU64::new(0)).collect()));
     }

@@ -1,19 +1,19 @@
-//! A pipeline of several processes, for the thread that keeps this process in step with the others.
+//! A view of a multi-process pipeline, for the thread that keeps this process in sync with the others.
 
 use std::fmt;
 
 use crate::Sequence;
 use crate::memory::end::stage_ended;
-use crate::memory::{AnyMemory, fail, learn_failure, passed_before};
+use crate::memory::{AnyMemory, fail, passed_before, shared_failure};
 use crate::progress::{self, END, HALT, HOLES};
 use crate::sync::{Arc, Ordering, Weak};
 
-/// A pipeline in this process, for the thread that keeps it in step with the other processes. It doesn't keep
-/// the pipeline's memory.
+/// A weak handle to a pipeline in this process, for the thread that keeps it in sync with the other
+/// processes. It doesn't keep the pipeline's memory alive.
 #[derive(Clone)]
 pub struct Member(Weak<dyn AnyMemory>);
 
-/// A [`Member`] whose memory still exists. It keeps the memory.
+/// A [`Member`] whose memory still exists. It keeps the memory alive.
 pub struct Present(Arc<dyn AnyMemory>);
 
 impl Member {
@@ -29,32 +29,32 @@ impl Member {
 }
 
 impl Present {
-    /// Does what another process has done: takes no more events.
+    /// Applies another process's close: the pipeline accepts no more events.
     pub fn close(&self) {
         self.0.close();
     }
 
-    /// Does what another process has done: halts the pipeline.
+    /// Applies another process's halt.
     pub fn halt(&self) {
         self.0.halt();
     }
 
-    /// Does what another process has done: ends the pipeline because a stage has failed. Returns false if
-    /// none has.
+    /// Applies a stage failure from another process, which ends the pipeline. Returns false if no stage has
+    /// failed.
     pub fn fail(&self) -> bool {
-        let failure = learn_failure(&*self.0);
+        let failure = shared_failure(&*self.0);
         let has_failed = failure.is_some();
         failure.into_iter().for_each(|failure| fail(&*self.0, failure));
         has_failed
     }
 
-    /// Returns how far the producers are.
+    /// Returns the producers' position.
     #[must_use]
     pub fn published(&self) -> Sequence {
         self.0.claimed()
     }
 
-    /// Returns how far the stage with this word is, and whether it has ended.
+    /// Returns the position of the stage with this word, and whether it has ended.
     #[must_use]
     pub fn stage(&self, word: usize) -> (Sequence, bool) {
         // Acquire: as in `Position::of`.
@@ -62,19 +62,19 @@ impl Present {
         (progress::count(word), word & END != 0)
     }
 
-    /// Call this when a stage of another process has ended, so that joins in this process go on.
+    /// Call this when a stage of another process has ended, so that joins in this process can return.
     pub fn stage_has_ended(&self, word: usize) {
         stage_ended(&*self.0, word);
     }
 
-    /// Ends a stage whose process has died, where it was. Later stages end there, too.
+    /// Ends a stage whose process has died, at its current position. Downstream stages end there, too.
     pub fn end_dead_stage(&self, word: usize) {
-        // Later stages may still be before events that it has withheld, or gaps that it has passed.
+        // Downstream stages may not yet have reached events that it withheld, or gaps that it passed.
         self.0.end_stage(word, self.stage(word).0 | HOLES);
     }
 
-    /// Lets a stage whose process has died pass everything that the stages before it have handled, without
-    /// handling it. Returns true if that was something.
+    /// Advances a stage whose process has died past everything that its upstream stages have handled, without
+    /// handling those events. Returns true if it advanced.
     pub fn skip(&self, word: usize) -> bool {
         let (memory, (next, ended)) = (&*self.0, self.stage(word));
         let passed = passed_before(memory, word, next);
@@ -85,14 +85,14 @@ impl Present {
             memory.end_stage(word, next | HALT);
             return true;
         }
-        // Only the dead process knew where its last gap was, so later stages must keep looking for gaps. They
-        // must not find the marks of an earlier lap.
+        // Only the dead process knew where its last gap was, so downstream stages must keep checking for
+        // gaps. They must not find the marks of an earlier lap.
         memory.local(word).withheld.set(next..progress::count(passed), false);
         let passed = passed | HOLES;
         if passed & END != 0 {
             memory.end_stage(word, passed);
         } else {
-            // Release: as in `advancing`. What the earlier stages have done was acquired above.
+            // Release: as in `advancing`. The work of the upstream stages was acquired above.
             memory.words(word).word.store(passed, Ordering::Release);
             memory.advanced(word).notify();
         }

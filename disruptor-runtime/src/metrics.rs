@@ -24,14 +24,14 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates a collector without pipelines.
+    /// Creates an empty collector.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a pipeline under its own name, and replaces an earlier one with that name. If you start a
-    /// pipeline again, the metrics show the new run.
+    /// Adds a pipeline under its own name, replacing any earlier pipeline with that name. If you restart a
+    /// pipeline, the metrics show the new run.
     ///
     /// The collector keeps the pipeline's ring in memory until the pipeline is replaced or
     /// [forgotten](Self::forget).
@@ -87,18 +87,16 @@ impl From<Monitor> for Metrics {
 type Metric<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 const COUNTERS_OF_PIPELINES: [Metric<Snapshot, u64>; 2] = [
-    ("disruptor_published", "Events that were published; with several producers, claimed", |snapshot| {
+    ("disruptor_published", "Events published (with several producers, claimed)", |snapshot| {
         snapshot.published.unsigned_abs()
     }),
-    ("disruptor_dropped", "Events that were offered and dropped, since the ring was full", |snapshot| {
-        snapshot.dropped
-    }),
+    ("disruptor_dropped", "Events dropped by offer because the ring was full", |snapshot| snapshot.dropped),
 ];
 
 const GAUGES_OF_PIPELINES: [Metric<Snapshot, i64>; 5] = [
     ("disruptor_ring_slots", "Slots in the ring", |snapshot| gauge(snapshot.ring)),
     ("disruptor_free_slots", "Slots that producers can claim", |snapshot| gauge(snapshot.free_slots)),
-    ("disruptor_running", "1 while the pipeline takes events", |snapshot| {
+    ("disruptor_running", "1 while the pipeline accepts events", |snapshot| {
         (snapshot.state == StateSnapshot::Running).into()
     }),
     ("disruptor_ended", "1 once every stage has ended", |snapshot| {
@@ -122,11 +120,9 @@ const COUNTERS_OF_STAGES: [Metric<StageSnapshot, u64>; 9] = [
     ("disruptor_stage_parks", "Times that the stage parked", |stage| stage.counters.parks),
     ("disruptor_stage_rests", "Rests after small batches of a dense stream", |stage| stage.counters.rests),
     ("disruptor_stage_faults", "Errors that the handler returned", |stage| stage.counters.faults),
-    ("disruptor_stage_retries", "Batches that were tried again", |stage| stage.counters.retries),
+    ("disruptor_stage_retries", "Batches that were retried", |stage| stage.counters.retries),
     ("disruptor_stage_skipped", "Events that were skipped after an error", |stage| stage.counters.skipped),
-    ("disruptor_stage_withheld", "Events that were withheld from later stages", |stage| {
-        stage.counters.withheld
-    }),
+    ("disruptor_stage_withheld", "Events withheld from downstream stages", |stage| stage.counters.withheld),
 ];
 
 fn gauge(count: usize) -> i64 {

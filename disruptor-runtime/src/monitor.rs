@@ -1,4 +1,4 @@
-//! Watches a running pipeline from outside. Only the reader pays for this, not the stages or producers.
+//! Monitors a running pipeline from outside. Only the reader pays for this, not the stages or producers.
 
 use std::fmt;
 
@@ -17,8 +17,8 @@ use crate::run_plan::RunPlan;
 use crate::snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
 use crate::sync::{Arc, Ordering};
 
-/// Watches a pipeline, and can end it: how far each stage is, how many events wait, and whether a stage has
-/// failed.
+/// Monitors a pipeline, and can stop it. It reports each stage's position, the backlog, and whether a stage
+/// has failed.
 ///
 /// Get one from [`Running::monitor`](crate::Running::monitor). It is cheap to clone, may be used on any
 /// thread, and may outlive the pipeline. It keeps the ring in memory. Reading it costs the stages nothing.
@@ -32,8 +32,8 @@ pub struct Monitor {
 pub struct Progress {
     /// The stage's name.
     pub stage: &'static str,
-    /// The next sequence that the stage handles, which is the number of events that it has handled. For a
-    /// shard, that of the slowest worker.
+    /// The next sequence that the stage will handle, which equals the number of events that it has handled.
+    /// For a shard, this is the slowest worker's cursor.
     pub cursor: Sequence,
     /// How many published events the stage hasn't handled yet. With several producers, claimed events count
     /// as published. It is 0 for a poller that was dropped and no longer holds anything back.
@@ -49,20 +49,19 @@ impl Monitor {
         Self { memory }
     }
 
-    /// The pipeline's name, or an empty text if it has none.
+    /// The pipeline's name, or an empty string if it has none.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.memory.control().pipeline
     }
 
-    /// The stages and their order. For a pipeline that was built at run time, this shows the stages that it
-    /// has now.
+    /// The stages and their order. For a pipeline that was built at run time, this shows its current stages.
     #[must_use]
     pub fn topology(&self) -> &'static Topology {
         self.memory.control().stage_list.topology()
     }
 
-    /// The plan that the pipeline runs by; see [`Running::plan`](crate::Running::plan).
+    /// The pipeline's run plan; see [`Running::plan`](crate::Running::plan).
     #[must_use]
     pub fn plan(&self) -> Arc<RunPlan> {
         self.memory.control().plan()
@@ -105,7 +104,7 @@ impl Monitor {
         self.stages().into_iter().find(|progress| progress.stage == name)
     }
 
-    /// Everything that can be observed, as data.
+    /// Returns everything that the monitor can observe, as plain data.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let stages = self.progress();
@@ -162,7 +161,7 @@ impl Monitor {
         self.memory.control().failure()
     }
 
-    /// True while the pipeline takes events. It stays true when all producers are dropped.
+    /// True while the pipeline accepts events. It stays true when all producers are dropped.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.memory.control().state() == State::Open
@@ -175,22 +174,22 @@ impl Monitor {
         Ended::new(Arc::clone(&self.memory))
     }
 
-    /// Closes the pipeline to all producers. The stages handle the published events and end. Doesn't wait for
-    /// that.
+    /// Closes the pipeline to all producers, and returns without waiting. The stages handle the published
+    /// events and then exit.
     pub fn drain(&self) {
         self.memory.close();
     }
 
-    /// Stops every stage after its current batch; see [`Running::halt`](crate::Running::halt). Doesn't wait
-    /// for that.
+    /// Stops every stage after its current batch, and returns without waiting; see
+    /// [`Running::halt`](crate::Running::halt).
     pub fn halt(&self) {
         self.memory.halt();
     }
 }
 
-/// What the words of a stage's workers say.
+/// A stage's position, read from the words of its workers.
 pub(crate) struct Position {
-    /// That of the slowest worker.
+    /// The cursor of the slowest worker.
     pub(crate) cursor: Sequence,
     skipped: u64,
     pub(crate) ended: bool,

@@ -1,9 +1,9 @@
-//! What the processes of a pipeline note for each other beside its memory: how many events were dropped, how
-//! the producer and each stage run, and which cores were chosen for them.
+//! Shared metadata that the processes of a pipeline record next to its memory: how many events were dropped,
+//! how the producer and each stage run, and which cores were chosen for them.
 //!
-//! The words are the count, a role for the producer, and a role and a core for each progress word. Zero means
-//! that nothing is noted. A process notes roles and cores only while no other one has the segment, so no
-//! operation here orders anything.
+//! The words are the drop count, a role for the producer, and a role and a core for each progress word. Zero
+//! means that nothing is recorded. A process records roles and cores only while no other process has the
+//! segment open, so no operation here needs to order anything.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use crate::wait::Wake;
 /// How the producer or a stage runs. Processes must agree on it, because it decides who sends wake-ups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// On a thread of its own, whose wait needs these wake-ups.
+    /// On its own thread, whose wait needs these wake-ups.
     Thread(Wake),
     /// On the thread of another stage.
     Fused,
@@ -50,7 +50,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The notes of a pipeline. A pipeline of one process has none: it notes nothing, and finds nothing.
+/// The notes of a pipeline. A single-process pipeline has none: writes do nothing, and reads find nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct Notes<'a>(&'a [Tally]);
 
@@ -61,7 +61,7 @@ impl<'a> Notes<'a> {
         2 + 2 * stages
     }
 
-    /// Uses these words: as many as [`words`](Self::words) says, or none.
+    /// Wraps these words. The slice is empty, or has the length that [`words`](Self::words) returns.
     #[must_use]
     pub fn new(words: &'a [Tally]) -> Self {
         Self(words)
@@ -83,7 +83,7 @@ impl<'a> Notes<'a> {
         }
     }
 
-    /// Returns the role of the stage with this word, or that of the producer for `None`.
+    /// Returns the role of the stage with this word, or the producer's role for `None`.
     pub(crate) fn role(self, word: Option<usize>) -> Option<Role> {
         Role::all().nth(self.get(role_at(word))?.checked_sub(1)? as usize)
     }

@@ -7,7 +7,7 @@ pub(crate) fn drop_quietly<T>(value: T) {
     quietly(|| drop(value));
 }
 
-/// Calls user code. If it panics, this returns `None`, and the panic ends here.
+/// Calls user code. If it panics, this catches the panic and returns `None`.
 pub(crate) fn quietly<T>(call: impl FnOnce() -> T) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(value) => Some(value),

@@ -25,10 +25,10 @@ use crate::wait::{self, Wait, Waiters};
 
 pub use processes::{PlaceError, Placed};
 
-/// The stages of a declaration. The macro writes the implementation.
+/// The stages of a declaration. The macro generates the implementation.
 ///
 /// # Safety
-/// - `STAGES` describes the stages as they are.
+/// - `STAGES` describes the stages accurately.
 /// - [`launch`](Self::launch) adds exactly these stages. Each uses progress words of its own, and its barrier
 ///   implies the declared order.
 /// - Each stage accesses only the parts of an event that it declares. If two stages may run at the same time,
@@ -85,10 +85,11 @@ type PreparedOf<'a, S, M, W> =
 
 /// A declared pipeline that hasn't started: the value of `disruptor!`.
 ///
-/// Start it with [`spawn`](Self::spawn) to get a producer and a handle of the running pipeline. Or start it
+/// Start it with [`spawn`](Self::spawn) to get a producer and a handle to the running pipeline. Or start it
 /// with [`run`](Self::run), so that handlers may borrow from the caller.
 ///
-/// The methods before that change settings at run time. Each is also a setting of the declaration.
+/// The other methods change settings at run time, before the start. Each of them is also available as a
+/// setting in the declaration.
 #[must_use = "a pipeline does nothing before you call `spawn` or `run`"]
 pub struct Pipeline<S, I, E, P, W, const N: usize, const COUNT: usize> {
     stages: S,
@@ -108,8 +109,8 @@ where
     P: Publication,
     W: Wait,
 {
-    /// Pins the stages' threads to these cores, in the order of the stages in the chains. Stages with an
-    /// option `core` keep their own.
+    /// Pins the stages' threads to these cores, in the order of the stages in the chains. Stages with a
+    /// `core` option keep that core.
     ///
     /// The same as the setting `cores`.
     pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
@@ -117,16 +118,16 @@ where
         self
     }
 
-    /// Chooses cores for the stages' threads and pins them. Stages with an option `core` keep their own.
+    /// Chooses cores for the stages' threads and pins them. Stages with a `core` option keep that core.
     ///
     /// It takes isolated cores first, then one hardware thread of each core, and prefers cores near the
-    /// calling thread. The core of the calling thread stays free, so that it can publish from there.
+    /// calling thread. The calling thread's core stays free, so that the thread can publish from there.
     ///
-    /// It chooses among the isolated cores and those that the calling thread may use. If that thread is
-    /// pinned to a single core, it chooses among all cores of the container or group.
+    /// It chooses among the isolated cores and the cores in the calling thread's affinity mask. If that
+    /// thread is pinned to a single core, it chooses among all cores of the container or cgroup.
     ///
-    /// This never fails. If there are too few cores, or the system refuses one, some threads stay unpinned,
-    /// and the [plan](Running::plan) contains a warning.
+    /// This never fails. If there are too few cores, or the OS refuses one, some threads stay unpinned, and
+    /// the [plan](Running::plan) contains a warning.
     ///
     /// The same as the setting `cores: auto`.
     pub fn auto_cores(mut self) -> Self {
@@ -134,12 +135,12 @@ where
         self
     }
 
-    /// Gives the stages' threads a real-time priority from 1 to 99 (Linux, `SCHED_FIFO`). They run before all
-    /// threads of a lower priority or none, until they wait. If the system refuses, they keep their ordinary
+    /// Gives the stages' threads a real-time priority from 1 to 99 (Linux, `SCHED_FIFO`). Until they block,
+    /// they preempt all threads with a lower priority or none. If the OS refuses, they keep their normal
     /// priority, and the [plan](Running::plan) contains a warning.
     ///
-    /// Such a thread may leave no time for others on its core if its wait never sleeps. Pin it to a core that
-    /// no other thread needs.
+    /// Such a thread can starve other threads on its core if its wait strategy never sleeps. Pin it to a core
+    /// that no other thread needs.
     ///
     /// The same as the setting `priority`.
     pub fn priority(mut self, priority: u8) -> Self {
@@ -147,8 +148,8 @@ where
         self
     }
 
-    /// Requests huge pages for the ring if `wanted` is true (Linux). They save page-table misses in rings of
-    /// many megabytes. If the system has too few, the [plan](Running::plan) contains a warning.
+    /// Requests huge pages for the ring if `wanted` is true (Linux). They reduce TLB misses in rings of many
+    /// megabytes. If the OS has too few, the [plan](Running::plan) contains a warning.
     ///
     /// The same as the setting `huge_pages`.
     pub fn huge_pages(mut self, wanted: bool) -> Self {
@@ -190,18 +191,18 @@ where
         Self::TOPOLOGY
     }
 
-    /// Starts each stage on a thread of its own, and returns the producer and the running pipeline.
+    /// Starts each stage on its own thread, and returns the producer and the running pipeline.
     ///
-    /// This allocates and fills the ring; publishing allocates nothing. When it returns, all threads run and
-    /// are pinned.
+    /// This allocates and fills the ring; publishing allocates nothing. When it returns, all threads are
+    /// running and pinned.
     ///
-    /// Handlers own what they use. A `move` closure counts in a copy of your number, so you don't see the
-    /// result outside. Use a [`Handler`](crate::Handler) with a field instead, which [`join`](Running::join)
-    /// returns, or let the closure borrow with [`run`](Self::run).
+    /// Handlers own what they use. A `move` closure that increments a counter updates its own copy, so you
+    /// don't see the result outside. Use a [`Handler`](crate::Handler) with a field instead, which
+    /// [`join`](Running::join) returns, or let the closure borrow with [`run`](Self::run).
     ///
     /// # Errors
     /// [`SpawnError`], for example if a core, a priority or a thread isn't available, or a batch limit is
-    /// larger than the ring. No thread is left then.
+    /// larger than the ring. No thread is left running in that case.
     ///
     /// # Panics
     /// If the expression that fills the slots panics.
@@ -255,11 +256,11 @@ where
     /// and check its result, too: `pipeline.run(feed)?.0?`.
     ///
     /// # Errors
-    /// [`RunError::Spawn`] if the pipeline doesn't start, see [`spawn`](Self::spawn); `feed` isn't called
-    /// then. [`RunError::Failed`] if a stage failed.
+    /// [`RunError::Spawn`] if the pipeline doesn't start (see [`spawn`](Self::spawn)), in which case `feed`
+    /// isn't called. [`RunError::Failed`] if a stage failed.
     ///
     /// # Panics
-    /// If `feed` panics. The stages handle what it has published before the panic continues.
+    /// If `feed` panics. The stages handle the events that it has published, and then the panic propagates.
     // Model checkers have no scoped threads.
     #[cfg(not(any(disruptor_loom, disruptor_shuttle)))]
     pub fn run<R>(
@@ -291,11 +292,11 @@ where
     ) -> Result<(R, S::Handlers), RunError> {
         let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare()?;
         let fed = thread::scope(|scope| {
-            // Closes the pipeline on every way out of the scope, so that the stages end. `feed` may have
+            // Closes the pipeline on every exit from the scope, so that the stages end. `feed` may have
             // leaked a clone of the producer.
             let close = CloseOnDrop(&*memory);
             start(&*memory, tasks, plan, &mut |thread, body| thread.spawn_scoped(scope, body).map(drop))?;
-            // Moves the producer into a variable of its own. Together with the pollers its address could
+            // Moves the producer into its own variable. If it were stored with the pollers, its address could
             // escape, and the compiler couldn't keep its fields in registers (see `SlowPath`).
             let mut producer = producer;
             let fed = feed(&mut producer, pollers);
@@ -339,7 +340,7 @@ where
 /// Creates a pipeline with one producer.
 ///
 /// # Safety
-/// The macro has written `stages`, and bound each stage as it is declared.
+/// The macro has generated `stages`, and bound each stage as it is declared.
 pub unsafe fn single<E, S, I, W, const N: usize, const COUNT: usize>(
     ring: Ring<E, N, COUNT>,
     stages: S,
@@ -363,10 +364,10 @@ where
     }
 }
 
-/// Replaces [`single`] if the macro refused the declaration. It has the same type and never runs.
+/// Replaces [`single`] if the macro rejected the declaration. It has the same type and never runs.
 ///
-/// The macro also writes a compile error with the reason. If something hides that error, such as a crate
-/// named `core`, this function is a compile error itself.
+/// The macro also emits a compile error with the reason. If something hides that error, such as a crate named
+/// `core`, this function causes a compile error itself.
 ///
 /// # Panics
 /// Always.
@@ -384,7 +385,7 @@ where
     const { refused(N) }
 }
 
-/// Does the same for [`multi`].
+/// Like [`refused_single`], for [`multi`].
 ///
 /// # Panics
 /// Always.
@@ -464,7 +465,7 @@ impl Drop for CancelOnDrop<'_> {
 /// The body of a task's thread.
 type Body<'a> = Box<dyn FnOnce() + Send + 'a>;
 
-/// Starts each task on a thread of its own. Returns the threads, even if the start failed.
+/// Starts each task on its own thread. Returns the threads, even if the start failed.
 pub(crate) fn spawn(
     memory: &dyn AnyMemory,
     tasks: Vec<Task<'static>>,
@@ -478,7 +479,7 @@ pub(crate) fn spawn(
     (threads, started)
 }
 
-/// Starts each task with `thread`, and waits until all threads are placed.
+/// Starts each task with `thread`, and waits until all threads have applied their affinity and priority.
 pub(crate) fn start<'a>(
     memory: &dyn AnyMemory,
     tasks: Vec<Task<'a>>,
@@ -486,7 +487,7 @@ pub(crate) fn start<'a>(
     thread: &mut dyn FnMut(thread::Builder, Body<'a>) -> std::io::Result<()>,
 ) -> Result<(), SpawnError> {
     let start = Arc::new(Start::default());
-    // If starting a thread panics, this ends the threads that wait for it.
+    // If starting a thread panics, this stops the threads that are waiting for it.
     let cancel = CancelOnDrop(&start);
     let count = tasks.len();
     let placements: Vec<_> = tasks.iter().map(|task| (task.stage, task.placement.clone())).collect();

@@ -28,7 +28,7 @@ pub fn has_stages(layout: &Layout, words: usize) -> bool {
         && end.is_some_and(|end| end <= layout.bytes)
 }
 
-/// Returns how far the stage with this word is, and whether it has ended.
+/// Returns the position of the stage with this word, and whether it has ended.
 ///
 /// # Safety
 /// `shared` points to the shared memory of a pipeline with this layout and this word, made by this version of
@@ -42,12 +42,13 @@ pub unsafe fn stage(shared: *const u8, layout: &Layout, word: usize) -> (Sequenc
     (progress::count(word), word & END != 0)
 }
 
-/// Ends the claims that dead producers have left in a closed stream, which the stages would wait for. Wakes
-/// nobody.
+/// Ends the claims that dead producers have left in a closed stream, which the stages would otherwise wait
+/// for. Wakes nobody.
 ///
 /// # Safety
-/// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and so
-/// many words, made by this version of this crate. No process has a producer, or calls this at the same time.
+/// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and this
+/// number of words, created by this version of this crate. No process has a producer, or calls this at the
+/// same time.
 pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words: usize) {
     // SAFETY: the memory begins with the producers' words, which are atomics.
     let head = unsafe { &*shared.cast::<P>() };
@@ -76,7 +77,7 @@ pub struct Outline {
     pub stages: Vec<(String, usize)>,
     /// The first failure.
     pub failure: Option<FailureText>,
-    /// True if the pipeline takes no more events.
+    /// True if the pipeline accepts no more events.
     pub closing: bool,
     /// The number of events that were offered and dropped.
     pub dropped: u64,

@@ -1,8 +1,8 @@
 //! Progress words: a count of events, and flags for its readers in the high bits.
 //!
-//! A stage's word is the next sequence that it handles, so everything below it is done. The same load tells a
-//! reader that there are events, that there will be no more, or that it must stop: while events flow, no
-//! other flag is read. The count has 60 bits, which last 36 years at one event per nanosecond.
+//! A stage's word is the next sequence that it will handle, so everything below it is done. A single load
+//! tells a reader that there are events, that there will be no more, or that it must stop: the hot path reads
+//! no other flag. The count has 60 bits, which last 36 years at one event per nanosecond.
 
 use crate::Sequence;
 
@@ -17,8 +17,8 @@ pub(crate) const FLAGS: i64 = HOLES;
 
 const COUNT: i64 = FLAGS - 1;
 
-/// No claim reaches beyond this. Refused claims count, too, until they are taken back: below the flags there
-/// is room for a thousand of the largest ring.
+/// No claim reaches beyond this. Refused claims also count until they are rolled back: below the flags there
+/// is room for a thousand claims the size of the largest ring.
 pub(crate) const LAST: i64 = FLAGS - (1 << 50);
 
 /// The count in a word.
@@ -27,8 +27,8 @@ pub(crate) const fn count(word: i64) -> Sequence {
     word & COUNT
 }
 
-/// True if a reader that has handled everything below `next` may go on at once: there are more events, and no
-/// flag is set.
+/// True if a reader that has handled everything below `next` may continue immediately: there are more events,
+/// and no flag is set.
 #[inline(always)]
 pub(crate) const fn plainly_beyond(word: i64, next: Sequence) -> bool {
     // One subtraction and one comparison: a flag makes the difference large, and a lack of events makes it
@@ -36,8 +36,8 @@ pub(crate) const fn plainly_beyond(word: i64, next: Sequence) -> bool {
     (word.wrapping_sub(next).wrapping_sub(1) as u64) < (FLAGS / 2) as u64
 }
 
-/// What a reader of two words may rely on: the lower count, the flags of both, and an end only if the lower
-/// one has ended.
+/// Combines two words for a reader of both: the lower count, the flags of both, and an end only if the lower
+/// word has ended.
 #[inline(always)]
 pub(crate) fn join(a: i64, b: i64) -> i64 {
     if (a | b) < FLAGS { if a < b { a } else { b } } else { join_flagged(a, b) }

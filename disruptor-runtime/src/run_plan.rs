@@ -4,13 +4,12 @@ use std::fmt;
 
 use crate::text_table::table;
 
-/// The threads of a started pipeline, and warnings about settings that the system refused. Print it with
-/// `{}`.
+/// The threads of a started pipeline, and warnings about settings that the OS refused. Print it with `{}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RunPlan {
-    /// The pipeline's name, or an empty text if it has none.
+    /// The pipeline's name, or an empty string if it has none.
     pub pipeline: String,
     /// The number of slots in the ring.
     pub ring: usize,
@@ -20,7 +19,7 @@ pub struct RunPlan {
     pub stack_size: Option<usize>,
     /// The threads, in the order of their stages in the chains.
     pub threads: Vec<ThreadPlan>,
-    /// The settings that the system refused.
+    /// The settings that the OS refused.
     pub warnings: Vec<Warning>,
 }
 
@@ -50,14 +49,14 @@ pub struct ThreadPlan {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum Scheduling {
-    /// The system's default policy.
+    /// The OS's default policy.
     Ordinary,
-    /// Real-time priority (`SCHED_FIFO`), from 1 to 99. The thread runs before all threads of a lower
-    /// priority or none, until it waits.
+    /// Real-time priority (`SCHED_FIFO`), from 1 to 99. Until it blocks, the thread preempts all threads with
+    /// a lower priority or none.
     Fifo(u8),
 }
 
-/// A setting that the system refused. The pipeline runs without it.
+/// A setting that the OS refused. The pipeline runs without it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -71,32 +70,32 @@ pub enum Warning {
         /// The threads that aren't pinned.
         unpinned: Vec<String>,
     },
-    /// The system refused to pin a thread to the chosen core.
+    /// The OS refused to pin a thread to the chosen core.
     CoreRefused {
         /// The thread, which isn't pinned.
         thread: String,
         /// The chosen core.
         core: usize,
     },
-    /// This system can't pin threads; Apple's can't.
+    /// This OS can't pin threads, which is the case on Apple's systems.
     NoPinning {
         /// The threads that aren't pinned.
         threads: Vec<String>,
     },
-    /// The calling thread is pinned. Threads without a core of their own inherit that, and share its core.
+    /// The calling thread is pinned. Threads without their own core inherit its affinity, and share its core.
     CallerIsPinned {
         /// The core of the calling thread.
         core: usize,
         /// The threads that share this core.
         threads: Vec<String>,
     },
-    /// The system refused the real-time priority.
+    /// The OS refused the real-time priority.
     PriorityRefused {
         /// The requested priority.
         priority: u8,
         /// The threads that keep the ordinary priority.
         threads: Vec<String>,
-        /// The system's error.
+        /// The OS error.
         reason: String,
     },
     /// Huge pages don't cover the whole ring.

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::memory::AnyMemory;
 #[cfg(feature = "async")]
 use crate::memory::Ended;
-use crate::memory::learn_failure;
+use crate::memory::shared_failure;
 use crate::monitor::Monitor;
 use crate::reports::Report;
 use crate::run_plan::RunPlan;
@@ -18,8 +18,8 @@ use crate::sync::{Arc, Mutex, PoisonError, thread};
 /// How long a join waits for producers that publish nothing before it reports that.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// How often a drop looks whether the stages that it waits for have a process that runs.
-const LOOK_FOR_PROCESSES: Duration = Duration::from_millis(200);
+/// How often a drop checks whether the stages that it waits for still have a live process.
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running pipeline: the handle that [`spawn`](crate::Pipeline::spawn) returns.
 ///
@@ -29,15 +29,15 @@ const LOOK_FOR_PROCESSES: Duration = Duration::from_millis(200);
 /// | method | new events | published events |
 /// |---|---|---|
 /// | [`join`](Self::join) | accepted until every producer is dropped | all are handled |
-/// | [`drain`](Self::drain) | refused from now on | all are handled |
-/// | [`halt`](Self::halt) | refused from now on | each stage finishes its batch and leaves the rest |
+/// | [`drain`](Self::drain) | rejected from now on | all are handled |
+/// | [`halt`](Self::halt) | rejected from now on | each stage finishes its batch and leaves the rest |
 ///
 /// [`join_within`](Self::join_within), [`drain_within`](Self::drain_within) and
-/// [`halt_within`](Self::halt_within) do the same with a deadline.
+/// [`halt_within`](Self::halt_within) are the variants with a deadline.
 ///
-/// Dropping a `Running` drains the pipeline and waits for its threads, unless another process has made the
-/// pipeline. Producers then get [`Closed`](crate::Closed). If a deadline has passed before, the drop doesn't
-/// wait: the threads end by themselves when their handlers return.
+/// Dropping a `Running` drains the pipeline and waits for its threads, unless another process created the
+/// pipeline. Producers then get [`Closed`](crate::Closed). If an earlier call has missed its deadline, the
+/// drop doesn't wait: the threads exit on their own when their handlers return.
 #[must_use = "dropping it drains and ends the pipeline: keep it while you publish, then call `join`"]
 pub struct Running<H> {
     memory: Arc<dyn AnyMemory>,
@@ -45,11 +45,11 @@ pub struct Running<H> {
     /// Collects the handlers; `None` once a join has taken it. The mutex is never locked: it only makes this
     /// type `Sync` for all handlers.
     collect: Mutex<Option<Collect<'static, H>>>,
-    /// True after a missed deadline: the drop must not wait then.
+    /// True after a missed deadline, in which case the drop must not wait.
     overdue: bool,
-    /// True if the pipeline belongs to another process: the drop must not end it then.
+    /// True if the pipeline belongs to another process, in which case the drop must not end it.
     attached: bool,
-    /// True if producers may publish nothing for any time: a join doesn't report that then.
+    /// True if producers may stay idle indefinitely, in which case a join doesn't warn about them.
     may_be_idle: bool,
 }
 
@@ -76,7 +76,7 @@ impl<H> Running<H> {
         self.may_be_idle()
     }
 
-    /// Makes a join wait in silence while the producers publish nothing, as those of a server do.
+    /// Makes a join wait without a warning while the producers are idle, as a server's producers often are.
     #[doc(hidden)]
     pub fn may_be_idle(mut self) -> Self {
         self.may_be_idle = true;
@@ -86,13 +86,13 @@ impl<H> Running<H> {
     /// Waits until all producers are dropped and every published event is handled. Returns the handlers, in a
     /// struct with a field for each stage.
     ///
-    /// Drop the producers of this thread first, or call [`drain`](Self::drain) instead: otherwise the join
-    /// waits forever. If nothing is published for three seconds, it reports that on stderr, or as a warning
-    /// with the feature `tracing`.
+    /// Drop this thread's producers first, or call [`drain`](Self::drain) instead: otherwise the join waits
+    /// forever. If nothing is published for three seconds, it prints a warning on stderr, or logs one with
+    /// the feature `tracing`.
     ///
-    /// Handlers live until the join returns them. A loop over a channel whose sender belongs to a handler
-    /// therefore doesn't end before the join. To drop such a handler as soon as its stage ends, create it on
-    /// the stage's thread: `work = move || move |event| …`.
+    /// Handlers live until the join returns them. A loop that reads from a channel whose sender belongs to a
+    /// handler therefore doesn't end before the join. To drop such a handler as soon as its stage ends,
+    /// create it on the stage's thread: `work = move || move |event| …`.
     ///
     /// The join waits only for stages with threads, not for pollers. If all stages are pollers, it returns at
     /// once, and the pipeline keeps running.
@@ -101,8 +101,8 @@ impl<H> Running<H> {
     /// The first failure of a stage. All threads have ended by then.
     ///
     /// # Panics
-    /// If a stage of this pipeline calls it, as the stage would wait for itself. A stage may drop the
-    /// `Running`, which doesn't wait there.
+    /// If a stage of this pipeline calls it, because the stage would wait for itself. A stage may drop the
+    /// `Running` instead; on a stage's thread, the drop doesn't wait.
     pub fn join(self) -> Result<H, Failure> {
         let (handlers, ended) = self.finish();
         ended.map(|()| handlers)
@@ -123,8 +123,8 @@ impl<H> Running<H> {
     /// Like [`join`](Self::join), but waits no longer than `limit`.
     ///
     /// # Errors
-    /// [`JoinError::Failed`] if a stage failed. [`JoinError::Overdue`] if the limit has passed first; it
-    /// contains the pipeline, which still runs.
+    /// [`JoinError::Failed`] if a stage failed. [`JoinError::Overdue`] on timeout; it contains the pipeline,
+    /// which is still running.
     pub fn join_within(mut self, limit: Duration) -> Result<H, JoinError<H>> {
         let stages = self.memory.control().wait_for_end(Some(limit));
         if stages.is_empty() {
@@ -141,7 +141,7 @@ impl<H> Running<H> {
 
     /// Closes the pipeline to all producers, handles every published event, and joins.
     ///
-    /// An event that is published at the same time may come too late to be handled. Its producer gets
+    /// An event that is published concurrently may arrive too late to be handled. Its producer gets
     /// [`Closed`](crate::Closed) from its next call.
     ///
     /// # Errors
@@ -166,9 +166,9 @@ impl<H> Running<H> {
     /// Closes the pipeline to all producers, stops each stage after its current batch, and joins. Events
     /// after that batch aren't handled. The option `batch` limits the size of a batch.
     ///
-    /// If the only producer publishes at the same time, its stages may start one more batch; during
-    /// [`publish_each`](crate::Producer::publish_each) up to 32 more, and during
-    /// [`publish_batches`](crate::Producer::publish_batches) up to 16.
+    /// If a single producer is publishing at the same time, the stages may start one more batch; up to 32
+    /// more during [`publish_each`](crate::Producer::publish_each), and up to 16 during
+    /// [`publish_batches`](crate::Producer::publish_batches).
     ///
     /// # Errors
     /// Like [`join`](Self::join).
@@ -190,14 +190,14 @@ impl<H> Running<H> {
         self.join_within(limit)
     }
 
-    /// Returns the plan that the pipeline runs by: its threads, their stages and cores, and warnings about
-    /// settings that the system refused. Print it with `{}`.
+    /// Returns the pipeline's run plan: its threads, their stages and cores, and warnings about settings that
+    /// the OS refused. Print it with `{}`.
     #[must_use]
     pub fn plan(&self) -> Arc<RunPlan> {
         self.memory.control().plan()
     }
 
-    /// Returns a handle that watches the pipeline, and that can end it from another thread.
+    /// Returns a handle that monitors the pipeline, and that can stop it from another thread.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor::new(Arc::clone(&self.memory))
@@ -222,7 +222,7 @@ impl<H> Running<H> {
             || self.memory.control().is_added_thread()
     }
 
-    /// Waits until no stage's thread runs. Reports once if only idle producers keep them running.
+    /// Waits until all stage threads have exited. Warns once if only idle producers keep them running.
     fn wait_for_end(&self) {
         let (memory, control) = (&self.memory, self.memory.control());
         if self.may_be_idle {
@@ -253,8 +253,8 @@ impl<H> Running<H> {
     }
 }
 
-/// Reports that a join waits for producers that publish nothing. Without this, the user of a join that never
-/// returns can't find the reason.
+/// Warns that a join is waiting for idle producers. Without this, a user whose join never returns can't find
+/// the reason.
 fn report_wait(memory: &dyn AnyMemory) {
     let control = memory.control();
     control.reports.send(Report::Waiting(REPORT_AFTER));
@@ -272,19 +272,19 @@ fn report_wait(memory: &dyn AnyMemory) {
 impl<H> Drop for Running<H> {
     fn drop(&mut self) {
         if self.attached {
-            // The threads run on until the pipeline ends.
+            // The threads keep running until the pipeline ends.
             return;
         }
-        // A join takes `collect`. If none did, the pipeline ends because of this drop.
+        // A join takes `collect`. If it is still here, this drop is what ends the pipeline.
         if self.collect.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
             self.memory.control().leave_without_handle();
         }
         self.memory.close();
         if !self.overdue && !self.is_own_thread() {
-            while !self.memory.control().wait_for_end(Some(LOOK_FOR_PROCESSES)).is_empty() {
+            while !self.memory.control().wait_for_end(Some(LIVENESS_CHECK_INTERVAL)).is_empty() {
                 if self.memory.segment().is_some_and(|segment| segment.waits_for_nobody()) {
-                    // A join would wait until the stage has a process again, or until somebody lets its
-                    // process go on.
+                    // A join would wait until the stage has a process again, or until its stopped process is
+                    // resumed.
                     return;
                 }
             }
@@ -301,7 +301,7 @@ impl<H> fmt::Debug for Running<H> {
 
 /// Returns the first failure of a pipeline that has ended, as an error.
 fn result(memory: &dyn AnyMemory) -> Result<(), Failure> {
-    memory.control().failure().or_else(|| learn_failure(memory)).map_or(Ok(()), Err)
+    memory.control().failure().or_else(|| shared_failure(memory)).map_or(Ok(()), Err)
 }
 
 /// Why a join with a deadline returns no handlers.
@@ -314,7 +314,7 @@ pub enum JoinError<H> {
 
 /// A pipeline that hadn't ended at its deadline.
 pub struct Overdue<H> {
-    /// The pipeline, which still runs.
+    /// The pipeline, which is still running.
     pub running: Running<H>,
     /// How long the join waited.
     pub waited: Duration,
@@ -353,7 +353,7 @@ impl<H> fmt::Debug for JoinError<H> {
 impl<H> std::error::Error for JoinError<H> {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            // The message is that of the failure, so the source is that of the failure, too.
+            // The message is the failure's message, so the source is also the failure's source.
             Self::Failed(failure) => std::error::Error::source(failure),
             Self::Overdue(_) => None,
         }

@@ -1,4 +1,5 @@
-//! The file that several processes map as the shared part of a pipeline's memory, as the memory sees it.
+//! The runtime's view of a segment: the file that several processes map as the shared part of a pipeline's
+//! memory.
 
 use std::fmt;
 use std::io;
@@ -7,12 +8,12 @@ use crate::Sequence;
 use crate::failure::{BoxError, Failure};
 use crate::sync::{AtomicU64, Tally};
 
-/// Where the parts of a pipeline's shared memory lie, in bytes from its start. The first word says how far
-/// the producers have come.
+/// The offsets of the parts of a pipeline's shared memory, in bytes from its start. The first word is the
+/// producers' position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Layout {
-    /// The size of the whole.
+    /// The total size.
     pub bytes: usize,
     /// Where the words of the stages begin.
     pub stages: usize,
@@ -32,7 +33,7 @@ pub struct Layout {
 /// All processes that map the segment see the same bytes. [`marks`](Self::marks) are zero in a new segment,
 /// and live as long as `self`.
 pub unsafe trait Segment: fmt::Debug + Send + Sync {
-    /// Returns true if this process has made the segment, so that nobody has written to it.
+    /// Returns true if this process created the segment, so that nobody has written to it.
     fn is_new(&self) -> bool;
 
     /// Returns a number that is the same in all processes, and that no other segment has.
@@ -40,16 +41,16 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
         0
     }
 
-    /// Takes the poller with this word for this process. Returns false if another one has it.
+    /// Claims the poller with this word for this process. Returns false if another process has it.
     fn take_poller(&self, word: usize) -> bool;
 
-    /// Replaces these pages by those of the segment.
+    /// Replaces these pages with the segment's pages.
     ///
     /// # Safety
     /// The caller owns the pages, and nobody uses them.
     unsafe fn map(&self, pages: *mut u8, bytes: usize) -> io::Result<()>;
 
-    /// Replaces the pages of the segment by ordinary ones. Returns false if the system refuses.
+    /// Replaces the segment's pages with ordinary ones. Returns false if the OS refuses.
     ///
     /// # Safety
     /// The pages were mapped by [`map`](Self::map), and nobody uses them.
@@ -62,7 +63,7 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     /// segment may have none.
     fn notes(&self) -> &[Tally];
 
-    /// Tells the other processes.
+    /// Notifies the other processes.
     fn tell(&self, news: News<'_>);
 
     /// Returns the first failure in any process, with the error that caused it unless the stage panicked.
@@ -72,10 +73,10 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     fn waits_for_nobody(&self) -> bool;
 }
 
-/// What a process tells the others.
+/// A notification from one process to the others.
 #[derive(Clone, Copy, Debug)]
 pub enum News<'a> {
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     Closing,
     /// The pipeline is halted.
     Halting,
@@ -83,11 +84,11 @@ pub enum News<'a> {
     Failed(&'a Failure),
     /// A stage has ended.
     StageEnded,
-    /// A word has moved for which tasks of other processes may wait.
+    /// A word that tasks of other processes may be waiting for has advanced.
     Tasks,
 }
 
-/// A failure as a process has written it down for the others.
+/// A failure, as one process has recorded it for the others.
 #[derive(Clone, Debug)]
 pub struct FailureText {
     /// The name of the stage that failed.

@@ -1,5 +1,5 @@
-//! Detects threads that publish into a full ring that they have to empty themselves. It records which thread
-//! each stage runs on, and which thread drives each poller.
+//! Detects threads that publish into a full ring that only they can drain. It records which thread each stage
+//! runs on, and which thread drives each poller.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ impl<'a> OwnThread<'a> {
         Self { memory, words }
     }
 
-    /// Ends the stages, and lets the threads that wait for their end go on.
+    /// Ends the stages, and wakes the threads that wait for their end.
     pub(crate) fn end(self) {
         let (memory, words) = (self.memory, self.words.clone());
         drop(self);
@@ -49,8 +49,8 @@ pub(crate) fn mark_stage(stage: &StageWords, mark: usize) {
     stage.cold.thread.store(mark, Ordering::Relaxed);
 }
 
-/// Records that the thread with this mark has made this poller, or was the last to drive it,
-/// and that the poller handles nothing now.
+/// Records that the thread with this mark created this poller, or was the last to drive it, and that the
+/// poller is currently idle.
 #[inline]
 pub(crate) fn mark_driver(stage: &StageWords, mark: usize) {
     // The complement of a mark is never another thread's mark, as marks count from 1.
@@ -67,24 +67,24 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
 /// pass `must_pass`, and runs a stage that hasn't handled that event.
 ///
 /// This leaves no deadlock: the stage thread with the lowest pending claim waits only for stages that don't
-/// wait for room themselves, since those would have been refused.
+/// wait for room themselves, because any that did would have been refused.
 #[cold]
 pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
     fails(memory, held_back_by(memory, thread_mark(), must_pass))
 }
 
-/// How long a producer waits for a poller that its own thread has driven. Another thread may have received
-/// the poller and not have used it yet.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a producer waits for a poller that its own thread has driven. The poller may have been moved to
+/// another thread that hasn't used it yet.
+const POLLER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The same for a poller that hasn't handled any event. Its thread may still be starting.
-const PATIENCE_AT_START: Duration = Duration::from_secs(60);
+/// The corresponding timeout for a poller that hasn't handled any event. Its thread may still be starting.
+const POLLER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit of a wait for room that may depend on a poller that the waiting thread drives itself.
+/// The timeout of a wait for room that may depend on a poller driven by the waiting thread itself.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience(Option<(Instant, Duration)>);
+pub(crate) struct PollerTimeout(Option<(Instant, Duration)>);
 
-impl Patience {
+impl PollerTimeout {
     /// Call this when the wait begins.
     #[cold]
     pub(crate) fn new<M: Memory>(memory: &M, must_pass: i64) -> Self {
@@ -93,7 +93,7 @@ impl Patience {
             return Self(None);
         }
         let poller = held_back_by(memory, !thread_mark(), must_pass);
-        let limit = |(_, next)| if next == 0 { PATIENCE_AT_START } else { PATIENCE };
+        let limit = |(_, next)| if next == 0 { POLLER_START_TIMEOUT } else { POLLER_TIMEOUT };
         Self(poller.map(|poller| (Instant::now(), limit(poller))))
     }
 
@@ -102,8 +102,8 @@ impl Patience {
         self.0.map(|(begun, limit)| limit.saturating_sub(begun.elapsed()))
     }
 
-    /// Call this when no time is left. Like [`refuses`], for a poller that no other thread has used
-    /// meanwhile. If this returns false, there is no limit any more.
+    /// Call this when the timeout has expired. Like [`refuses`], for a poller that no other thread has used
+    /// meanwhile. If this returns false, the wait continues without a timeout.
     #[cold]
     pub(crate) fn refuses<M: Memory>(&mut self, memory: &M, must_pass: i64) -> bool {
         self.0 = None;

@@ -23,8 +23,8 @@ use wakers::Wakers;
 #[derive(Debug, Default)]
 struct Wakers;
 
-/// How long a dozing thread gives publications to become visible.
-const SETTLING: Duration = Duration::from_micros(50);
+/// How long a dozing thread allows for publications to become visible.
+const SETTLING_DELAY: Duration = Duration::from_micros(50);
 
 /// Whether anybody waits at a signal.
 #[repr(C)]
@@ -53,7 +53,7 @@ impl Waiting {
     #[inline]
     pub(crate) fn has_waiters(&self) -> bool {
         // Pairs with the fence in `park` and `register`. One thread stores the word and then reads `waiters`,
-        // the other raises `waiters` and then reads the word: at least one of them sees the other's store
+        // the other increments `waiters` and then reads the word: at least one of them sees the other's store
         // (Dekker). No wake-up is lost.
         fence(Ordering::SeqCst);
         self.has_dozing_waiters()
@@ -131,7 +131,7 @@ impl<'a> Signal<'a> {
         }
     }
 
-    /// Wakes all waiters that there are now.
+    /// Wakes all current waiters.
     #[cold]
     pub(crate) fn wake(self) {
         let Self { waiting, parking } = self;
@@ -141,7 +141,7 @@ impl<'a> Signal<'a> {
         // Once this has the lock, a waiter that has found nothing is inside `wait`.
         #[cfg_attr(not(feature = "async"), allow(unused_mut))]
         let mut wakers = lock(&parking.wakers);
-        // All waiters are woken by this. Nobody needs to wake them again until there is a new one.
+        // This wakes all waiters. Nobody needs to wake them again until a new waiter arrives.
         waiting.waiters.store(0, Ordering::Relaxed);
         parking.wakes.fetch_add(1, Ordering::Relaxed);
         #[cfg(feature = "async")]
@@ -152,18 +152,19 @@ impl<'a> Signal<'a> {
         woken.wake();
     }
 
-    /// Parks until a wake-up comes or `limit` has passed. Returns at once if `ready` is true, which it checks
-    /// just before it sleeps.
+    /// Parks until a wake-up arrives or `limit` has passed. Returns immediately if `ready` is true, which it
+    /// checks just before it sleeps.
     #[cold]
     pub(crate) fn park(self, limit: Option<Duration>, ready: impl Fn() -> bool) {
         self.park_after(None, limit, || {}, ready);
     }
 
-    /// Like [`park`](Self::park), for threads that are notified without a fence: it checks `ready` only a
-    /// while after it has counted itself in `waiters` and called `announce`. Returns true if it was woken.
+    /// Like [`park`](Self::park), for threads that are notified without a fence: it counts itself in
+    /// `waiters`, calls `announce`, and checks `ready` only after a short delay. Returns true if it was
+    /// woken.
     ///
-    /// By then, a publication that missed this waiter has left its processor's store buffer, which takes
-    /// nanoseconds. No manual promises a time, so there must be a limit.
+    /// By then, a publication that missed this waiter has left its CPU's store buffer, which takes
+    /// nanoseconds. No CPU manual guarantees a bound, so the park must have a timeout.
     #[cold]
     pub(crate) fn doze(
         self,
@@ -171,8 +172,8 @@ impl<'a> Signal<'a> {
         announce: impl FnOnce(),
         ready: impl Fn() -> bool,
     ) -> bool {
-        // In models no time passes, and a wait with a limit ends only by a wake-up.
-        let settling = (!cfg!(any(disruptor_loom, disruptor_shuttle))).then_some(SETTLING);
+        // In models no time passes, so even a wait with a timeout ends only by a wake-up.
+        let settling = (!cfg!(any(disruptor_loom, disruptor_shuttle))).then_some(SETTLING_DELAY);
         self.park_after(settling, limit, announce, ready)
     }
 
@@ -244,7 +245,8 @@ mod tests {
         assert_eq!(signal.waiting.waiters.load(Ordering::Relaxed), 0);
     }
 
-    /// The first check comes after a while, in which a publication that missed the waiter becomes visible.
+    /// The first check happens after a delay, during which a publication that missed the waiter becomes
+    /// visible.
     #[test]
     fn dozing_waiter_checks_only_after_the_settling_time() {
         let (signal, begun) = (LocalSignal::default(), Instant::now());
@@ -253,7 +255,7 @@ mod tests {
             || {},
             || {
                 assert_eq!(signal.waiting.waiters.load(Ordering::Relaxed), 1);
-                assert!(begun.elapsed() >= SETTLING);
+                assert!(begun.elapsed() >= SETTLING_DELAY);
                 true
             },
         );

@@ -1,4 +1,4 @@
-//! The state of a whole pipeline at one time, as data.
+//! A snapshot of a whole pipeline's state, as plain data.
 
 use std::fmt;
 
@@ -7,18 +7,18 @@ use crate::Sequence;
 use crate::failure::Failure;
 use crate::text_table::table;
 
-/// The state of a pipeline at one time: its stages, their counters, and the first failure. Print it with
-/// `{}`. With the feature `serde` it can be serialised.
+/// A snapshot of a pipeline: its stages, their counters, and the first failure. Print it with `{}`. With the
+/// feature `serde` it can be serialised.
 ///
-/// While events flow, the values are from slightly different moments: the cursors are read first, and the
-/// number of published events last.
+/// While the pipeline runs, the values are from slightly different moments: the cursors are read first, and
+/// the number of published events last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Snapshot {
-    /// The pipeline's name, or an empty text if it has none.
+    /// The pipeline's name, or an empty string if it has none.
     pub pipeline: String,
-    /// Whether the pipeline takes events, drains, halts or has ended.
+    /// Whether the pipeline is running, draining, halting or has ended.
     pub state: StateSnapshot,
     /// The number of slots in the ring.
     pub ring: usize,
@@ -34,14 +34,14 @@ pub struct Snapshot {
     pub stages: Vec<StageSnapshot>,
 }
 
-/// The state of a stage at one time.
+/// A snapshot of a stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StageSnapshot {
     /// The stage's name.
     pub stage: String,
-    /// The next sequence that the stage handles. For a shard, that of the slowest worker.
+    /// The next sequence that the stage will handle. For a shard, this is the slowest worker's cursor.
     pub cursor: Sequence,
     /// How many published events the stage hasn't handled yet.
     pub backlog: usize,
@@ -56,10 +56,10 @@ pub struct StageSnapshot {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum StateSnapshot {
-    /// The pipeline takes events, or its producers are dropped and it handles the last ones.
+    /// The pipeline accepts events, or its producers are dropped and it is handling the last events.
     Running,
-    /// The pipeline takes no more events, because it was told to drain or a stage failed. It still handles
-    /// the published ones.
+    /// The pipeline accepts no more events, because it is being drained or a stage failed. It still handles
+    /// the published events.
     Draining,
     /// The pipeline was halted, and its stages are about to end.
     Halting,

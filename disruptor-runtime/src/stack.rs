@@ -1,31 +1,32 @@
 //! Runs the code that creates large events on a larger stack.
 //!
 //! `Frame([0; 4 << 20])` is a value of 4 MiB. Without optimisation, several copies of it are on the stack
-//! before it is in its slot, but a thread has only 2 to 8 MiB. The code still runs on the caller's thread, so
-//! it may borrow, need not be `Send`, and sees the same thread-local values.
+//! before it reaches its slot, but a thread's stack has only 2 to 8 MiB. The code still runs on the caller's
+//! thread, so it may borrow, doesn't have to be `Send`, and sees the same thread-local values.
 
 /// Events up to this size fit on the stack of any thread.
-const SMALL: usize = 64 << 10;
+const MAX_SMALL_EVENT_BYTES: usize = 64 << 10;
 
 /// Runs `work`, which creates events of type `E`, on a stack with room for several of them.
 pub(crate) fn with_room_for<E, R>(work: impl FnOnce() -> R) -> R {
-    if size_of::<E>() > SMALL { large::on_stack_for(size_of::<E>(), work) } else { work() }
+    if size_of::<E>() > MAX_SMALL_EVENT_BYTES { large::on_stack_for(size_of::<E>(), work) } else { work() }
 }
 
-// On the platforms where `corosensei` can switch stacks. Miri can't follow that.
+// For the platforms where `corosensei` can switch stacks. Miri doesn't support that.
 #[cfg(all(any(unix, windows), any(target_arch = "x86_64", target_arch = "aarch64"), not(miri)))]
 mod large {
     use corosensei::on_stack;
     use corosensei::stack::DefaultStack;
 
-    /// The stack has room for this many events, and for as much else as a main thread's stack.
+    /// The stack has room for this many events, plus the size of a main thread's stack.
     const EVENTS: usize = 16;
-    const ALL_ELSE: usize = 8 << 20;
+    const BASE_STACK_BYTES: usize = 8 << 20;
 
-    /// Runs `work` on a new stack. Untouched memory costs nothing, so the stack is generous. If the system
-    /// refuses it, `work` runs on the caller's stack.
+    /// Runs `work` on a new stack. Untouched memory costs nothing, so the stack is generous. If the
+    /// allocation fails, `work` runs on the caller's stack.
     pub(super) fn on_stack_for<R>(event: usize, work: impl FnOnce() -> R) -> R {
-        let stack = event.checked_mul(EVENTS).and_then(|bytes| DefaultStack::new(bytes + ALL_ELSE).ok());
+        let stack =
+            event.checked_mul(EVENTS).and_then(|bytes| DefaultStack::new(bytes + BASE_STACK_BYTES).ok());
         match stack {
             Some(stack) => on_stack(stack, work),
             None => work(),

@@ -1,5 +1,5 @@
-//! The stages of a pipeline and their progress words. A declared pipeline keeps them forever; one that was
-//! built at run time may change them.
+//! The stages of a pipeline and their progress words. In a declared pipeline they are fixed; in one that was
+//! built at run time they may change.
 
 use disruptor_topology::Topology;
 
@@ -14,8 +14,8 @@ pub(crate) enum StageList {
     Built(Arc<dyn BuiltStages>),
 }
 
-/// The stages of a pipeline that was built at run time. Each method does what the method of [`StageList`]
-/// with the same name does.
+/// The stages of a pipeline that was built at run time. Each method corresponds to the [`StageList`] method
+/// with the same name.
 pub(crate) trait BuiltStages: std::fmt::Debug + Send + Sync {
     fn name(&self) -> &'static str;
     fn capacity(&self) -> usize;
@@ -98,7 +98,7 @@ impl StageList {
         (0..topology.threads()).filter(|word| after.contains(&topology.stage_of(*word))).collect()
     }
 
-    /// The words of all stages before the stage with this word, direct and indirect.
+    /// The words of all stages upstream of the stage with this word, directly or indirectly.
     pub(crate) fn before(&self, word: usize) -> Vec<usize> {
         match self {
             Self::Declared(topology) => {

@@ -1,11 +1,11 @@
 //! The ring through which a tap passes copies of events to observers in other processes.
 //!
-//! A slot consists of atomic words: a stamp, the event's sequence, and the event. An observer sees by the
-//! stamp if a copy was overwritten while it read. So the tap can leave any observer behind, even a stopped
-//! one.
+//! A slot consists of atomic words: a stamp, the event's sequence, and the event. The stamp tells an observer
+//! whether a copy was overwritten while it was reading. The tap can therefore leave any observer behind, even
+//! a stopped one.
 //!
-//! Positions count the copies from 0, without gaps. They differ from sequences behind a filter and after a
-//! restart.
+//! Positions count the copies from 0, without gaps. They differ from sequences downstream of a filter and
+//! after a restart.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ const FREE: i64 = i64::MAX;
 pub struct TapWords {
     /// Every position below this was written.
     cursor: AtomicI64,
-    /// The last copy's sequence less its position. It only rises.
+    /// The last copy's sequence minus its position. It only increases.
     offset: AtomicI64,
-    /// Rises each time that an observer takes a seat.
+    /// Incremented each time an observer takes a seat.
     joins: AtomicU32,
     /// Not 0 if observers may sleep on `moved`.
     sleepers: AtomicU32,
-    /// The tap writes the positions below this without a look for new seats.
+    /// The tap writes the positions below this without checking for new seats.
     reach: AtomicI64,
     moved: Futex,
 }
@@ -48,7 +48,7 @@ impl TapWords {
         // Also pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
-            // Relaxed: the rise of the count, which follows, publishes it.
+            // Relaxed: the increment of the counter, which follows, publishes it.
             self.sleepers.swap(0, Ordering::Relaxed);
             self.moved.raise();
         }
@@ -90,7 +90,8 @@ pub struct Copies<'a> {
     pub seats: &'a [Held],
     /// The words of all slots.
     pub memory: &'a [AtomicU64],
-    /// The number of slots: a power of two, and at least 2, so that the last copy stays whole during a write.
+    /// The number of slots: a power of two, and at least 2, so that the last copy stays intact during a
+    /// write.
     pub slots: i64,
 }
 
@@ -106,17 +107,18 @@ impl Copies<'_> {
     }
 }
 
-/// Returns the stamp of a slot that contains this copy. One less means that it is being written.
+/// Returns the stamp of a slot that contains this copy. A stamp that is one less means that the copy is being
+/// written.
 fn stamp(position: i64) -> u64 {
     2 * position as u64 + 2
 }
 
-/// What the tap knows.
+/// The tap's private state.
 #[derive(Debug, Default)]
 pub struct TapWriter {
     /// The position of the next copy.
     next: i64,
-    /// The position after the present batch.
+    /// The position after the current batch.
     batch_end: i64,
     /// The last value that the tap has stored in [`TapWords::reach`].
     reach: i64,
@@ -127,7 +129,7 @@ pub struct TapWriter {
 }
 
 impl TapWriter {
-    /// Says how many copies follow, so that the tap looks for new observers only once for all of them.
+    /// Announces how many copies follow, so that the tap checks for new observers only once for all of them.
     #[inline]
     pub fn begin_batch(&mut self, size: usize) {
         self.batch_end = self.next + size as i64;
@@ -143,12 +145,13 @@ impl TapWriter {
         self.next < self.free
     }
 
-    /// Announces the next copies, and looks for new observers.
+    /// Announces the next copies, and checks for new observers.
     fn renew(&mut self, copies: Copies<'_>) {
         self.reach = self.batch_end.clamp(self.next + 1, self.next + copies.slots);
         // Release: pairs with `TapReader::join`, which then sees a cursor at most a lap below it.
         copies.words.reach.store(self.reach, Ordering::Release);
-        // Its fence lets this see the new seat, or the observer see the new reach.
+        // The fence in `wake` ensures that either the tap sees the new seat, or the observer sees the new
+        // reach.
         copies.words.wake();
         // Acquire: pairs with `TapReader::join`, so the seat is there.
         let joins = copies.words.joins.load(Ordering::Acquire);
@@ -157,8 +160,8 @@ impl TapWriter {
         }
     }
 
-    /// Returns true if the next copy has room. Asks `is_lost` about each seat that is in the way, with its
-    /// index and its limit, and leaves the observer behind if that returns true.
+    /// Returns true if the next copy has room. Calls `is_lost` with the index and limit of each seat that is
+    /// in the way, and leaves that observer behind if it returns true.
     #[cold]
     pub fn make_room(
         &mut self,
@@ -208,7 +211,7 @@ impl TapWriter {
     }
 }
 
-/// What an observer knows.
+/// An observer's private state.
 #[derive(Debug)]
 pub struct TapReader {
     /// The position of the next copy.
@@ -218,10 +221,10 @@ pub struct TapReader {
 }
 
 impl TapReader {
-    /// Joins with the next copy, or at the latest with the copy before the sequence `from`. That one shows
-    /// that nothing in between was missed.
+    /// Joins at the next copy, or at the latest at the copy before the sequence `from`. That earlier copy
+    /// proves that nothing in between was missed.
     ///
-    /// With the index of a seat that no other observer has, and a limit, it holds back the tap.
+    /// If given a limit and the index of a seat that no other observer has, it holds back the tap.
     #[must_use]
     pub fn join(copies: Copies<'_>, from: Option<Sequence>, seat: Option<(usize, Duration)>) -> Self {
         let words = copies.words;
@@ -253,15 +256,15 @@ impl TapReader {
         self.seat.is_some_and(|seat| copies.seats[seat].next().is_some())
     }
 
-    /// Gives up the seat.
+    /// Releases the seat.
     pub fn leave(&mut self, copies: Copies<'_>) {
         if let Some(seat) = self.seat.take() {
             copies.seats[seat].free();
         }
     }
 
-    /// Copies the next event that is still there into `event`. Returns its sequence, and how many copies
-    /// before it were overwritten. Returns `None` if the observer has read all.
+    /// Copies the next surviving event into `event`. Returns its sequence, and how many copies before it were
+    /// overwritten. Returns `None` if the observer has caught up.
     #[inline]
     pub fn take(&mut self, copies: Copies<'_>, event: &mut [u64]) -> Option<(Sequence, u64)> {
         let cursor = copies.words.cursor();
@@ -283,7 +286,7 @@ impl TapReader {
         }
     }
 
-    /// Tells the tap what this observer has read, unless it was left behind.
+    /// Publishes this observer's position to the tap, unless it was left behind.
     #[inline]
     fn hold(&mut self, copies: Copies<'_>) {
         let Some(seat) = self.seat else { return };

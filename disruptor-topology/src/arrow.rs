@@ -15,7 +15,7 @@ pub struct Seq<N, C> {
 pub enum Step<N, C> {
     /// Units that run one after the other on one thread: `a + b`. A plain stage is a single unit.
     Fused(Vec<Unit<N, C>>),
-    /// Branches that run side by side: `(a, b -> c)`.
+    /// Branches that run in parallel: `(a, b -> c)`.
     Group(Vec<Seq<N, C>>),
 }
 
@@ -82,7 +82,7 @@ impl<N, C> Seq<N, C> {
 }
 
 impl<N, C> Step<N, C> {
-    /// Does for one step what [`Seq::map`] does for a sequence.
+    /// Like [`Seq::map`], for one step.
     fn map<M, D>(&self, name: &mut dyn FnMut(&N) -> M, count: &mut dyn FnMut(&C) -> D) -> Step<M, D> {
         match self {
             Self::Fused(units) => {
@@ -142,7 +142,7 @@ impl<N: Clone, C> Seq<N, C> {
 }
 
 impl<N: Clone, C> Step<N, C> {
-    /// Does for one step what [`Seq::connect`] does for a sequence.
+    /// Like [`Seq::connect`], for one step.
     fn connect<'a>(&'a self, edges: &mut Vec<(N, N)>) -> (Vec<&'a N>, Vec<&'a N>) {
         match self {
             Self::Fused(units) => {

@@ -21,7 +21,7 @@ pub struct StageRow {
     /// The stages that it waits on, as indices into [`Topology::stages`]. An empty list means that it waits
     /// on the producer.
     pub after: &'static [usize],
-    /// Whether it holds back the producer. Every stage that no other stage follows does.
+    /// Whether it gates the producer. This is true for every stage that no other stage follows.
     pub gates: bool,
     /// The entries of its access list, as they are written. The list is empty if the stage has none.
     pub access: &'static [&'static str],

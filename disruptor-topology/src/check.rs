@@ -8,18 +8,17 @@ use crate::{
     rules::{conflict, cycle, input, presence},
 };
 
-/// The largest number of stages that a topology may have. A set of stages has one bit for each in a machine
-/// word.
+/// The maximum number of stages in a topology. A set of stages is a machine word with one bit per stage.
 pub const MAX_STAGES: usize = 64;
 
 /// Checks a graph against every rule, and works out its [`Plan`].
 ///
-/// The same graph always gives the same findings in the same order. One mistake does not hide another, except
+/// The same graph always gives the same findings in the same order. One error does not hide another, except
 /// where the second finding would only repeat the first: conflicts are reported only between stages that are
-/// in a chain, and cycles and conflicts between stages only up to [`MAX_STAGES`] stages.
+/// in a chain, and cycles and conflicts between stages only for up to [`MAX_STAGES`] stages.
 ///
 /// # Errors
-/// Returns every finding, if there is any.
+/// Returns all findings, if there are any.
 pub fn check(graph: &Graph) -> Result<Plan, Vec<Finding>> {
     let mut findings = presence::check(graph);
     findings.extend(cycle::self_loops(graph));

@@ -1,4 +1,4 @@
-//! Mistakes in a topology, as data: a code, the texts, and the ids of the parts concerned.
+//! Errors in a topology, as data: a code, the messages, and the ids of the parts concerned.
 
 use std::{error::Error, fmt, ops::Range};
 
@@ -6,7 +6,7 @@ use crate::graph::{AccessId, EdgeId, StageId};
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $code:ident = $name:literal,)*) => {
-        /// The kind of mistake that a [`Finding`] reports. `Display` writes it in kebab case, as in
+        /// The kind of error that a [`Finding`] reports. `Display` writes it in kebab case, as in
         /// `self-loop`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
@@ -40,14 +40,14 @@ codes! {
     Unreachable = "unreachable",
     /// A stage waits on itself directly.
     SelfLoop = "self-loop",
-    /// Stages wait on each other in a circle.
+    /// Stages wait on each other in a cycle.
     Cycle = "cycle",
     /// One access list has the same part of the event twice, and at least one of the entries writes it.
     SelfConflict = "self-conflict",
     /// Two stages that may run at the same time access the same part of the event, and at least one writes
     /// it.
     Conflict = "conflict",
-    /// A stage reads a field that is neither input nor written by an earlier stage.
+    /// A stage reads a field that is neither input nor written by an upstream stage.
     UnwrittenRead = "unwritten-read",
     /// There is text outside of a chain.
     ExpectedChain = "expected-chain",
@@ -71,7 +71,7 @@ codes! {
     MissingStage = "missing-stage",
     /// A comma is outside of a group.
     StrayComma = "stray-comma",
-    /// A sign is not allowed at its place.
+    /// A symbol is not allowed at this position.
     Unexpected = "unexpected",
     /// A word can't be a stage's name: it is a keyword or `_`, or it begins with a digit.
     BadName = "bad-name",
@@ -107,19 +107,19 @@ pub enum Concern {
     Text(Range<usize>),
 }
 
-/// One mistake, with its cause, its remedy and its place.
+/// One error, with its cause, its fix and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The kind of mistake.
+    /// The kind of error.
     pub code: Code,
     /// How serious it is.
     pub severity: Severity,
     /// The cause, in one line.
     pub text: String,
-    /// The remedy: what to write instead.
+    /// The fix: what to write instead.
     pub help: String,
-    /// The parts that it is about. The first one is the place to underline. The list is empty only if there
-    /// is nothing to point at.
+    /// The parts that it concerns. The first is the location to underline. The list is empty only if there is
+    /// nothing to point at.
     pub concerns: Vec<Concern>,
 }
 
@@ -137,7 +137,7 @@ impl Finding {
 }
 
 impl fmt::Display for Finding {
-    /// Writes the text, and the help on a line of its own.
+    /// Writes the text, and the help on its own line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}\nhelp: {}", self.text, self.help)
     }

@@ -1,6 +1,6 @@
 //! Stages, arrows and accesses, each with an id.
 //!
-//! A graph can hold any declaration, right or wrong. [`check`](crate::check()) finds its mistakes.
+//! A graph can hold any declaration, valid or not. [`check`](crate::check()) finds its errors.
 
 use crate::{access::Access, words};
 
@@ -14,7 +14,7 @@ macro_rules! id {
         pub struct $name(pub(crate) usize);
 
         impl $name {
-            /// Returns the id's number, which counts from 0 in the order of adding.
+            /// Returns the id's number, which counts from 0 in insertion order.
             #[must_use]
             pub fn index(self) -> usize {
                 self.0
@@ -81,8 +81,8 @@ impl Graph {
         self.stages[stage.0].placed = true;
     }
 
-    /// Adds the arrow `from -> to`, and marks both stages as part of a chain. An arrow that is there already
-    /// gets a second id and changes nothing else.
+    /// Adds the arrow `from -> to`, and marks both stages as part of a chain. A duplicate arrow gets a second
+    /// id and changes nothing else.
     pub fn add_edge(&mut self, from: StageId, to: StageId) -> EdgeId {
         self.place(from);
         self.place(to);
@@ -110,7 +110,7 @@ impl Graph {
         self.stages.is_empty()
     }
 
-    /// Iterates over all stages, in the order of adding.
+    /// Iterates over all stages, in insertion order.
     pub fn stages(&self) -> impl Iterator<Item = StageId> + use<> {
         (0..self.len()).map(StageId)
     }
@@ -155,12 +155,12 @@ impl Graph {
         Some(input)
     }
 
-    /// Iterates over the access list of a stage, in the order of adding.
+    /// Iterates over the access list of a stage, in insertion order.
     pub fn accesses(&self, stage: StageId) -> impl Iterator<Item = (AccessId, &Access)> {
         self.stages[stage.0].accesses.iter().map(|&id| (id, &self.accesses[id.0]))
     }
 
-    /// Iterates over all arrows with the stages at their two ends, in the order of adding.
+    /// Iterates over all arrows with the stages at their two ends, in insertion order.
     pub fn edges(&self) -> impl Iterator<Item = (EdgeId, StageId, StageId)> {
         self.edges.iter().enumerate().map(|(id, &(from, to))| (EdgeId(id), from, to))
     }

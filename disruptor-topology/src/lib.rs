@@ -1,14 +1,14 @@
 //! The graph of an event pipeline: its stages, their order, and the parts of an event that each stage
 //! accesses.
 //!
-//! The graph knows stages, arrows and accesses by id. It knows neither tokens nor threads, so the macro and
-//! the builder share its checks and drawings. The macro maps the ids to places in the source, and the builder
-//! maps them to names.
+//! The graph identifies stages, arrows and accesses by id. It knows nothing about tokens or threads, so the
+//! macro and the builder share its checks and drawings. The macro maps the ids to source locations, and the
+//! builder maps them to names.
 //!
 //! - A [`Plan`] says which stages wait on which, and which hold back the producer. It has the fewest waits
 //!   that imply the declared order.
 //! - Two stages may not access the same field at the same time if one of them writes it.
-//! - [`check()`] finds every mistake, not only the first, and says what to write instead.
+//! - [`check()`] finds every error, not only the first, and says what to write instead.
 //!
 //! ```
 //! use disruptor_topology::{Access, Code, Target, check, parse};
@@ -26,7 +26,7 @@
 //!
 //! # Modules
 //!
-//! | module | what it has |
+//! | module | contents |
 //! |---|---|
 //! | [`mod@parse`] | the parser, which reads an arrow body from a string into a [`Graph`] |
 //! | [`arrow`] | the tree of an arrow body, which all front ends share |
@@ -34,7 +34,7 @@
 //! | [`mod@check`] | the check, which turns a [`Graph`] into a [`Plan`] or into findings |
 //! | [`plan`] | which stages wait on which, hold back the producer, or read an event at the same time |
 //! | [`threads`] | which stages share a thread when there are fewer threads than stages |
-//! | [`finding`] | mistakes, as data |
+//! | [`finding`] | errors, as data |
 //! | [`blueprint`] | the [`Topology`] that a compiled pipeline carries as a constant |
 //! | [`draw`] | drawings as text, for Mermaid and for Graphviz |
 

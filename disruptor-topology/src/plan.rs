@@ -1,5 +1,5 @@
-//! What follows from a topology whose checks passed: which stages wait on which, which hold back the
-//! producer, and which read an event at the same time.
+//! The plan for a topology whose checks passed: which stages wait on which, which gate the producer, and
+//! which read an event concurrently.
 
 use crate::{
     access::Target,

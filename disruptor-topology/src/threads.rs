@@ -3,14 +3,15 @@
 use crate::bits::{Bits, Relation};
 use crate::{Plan, StageId};
 
-/// What a declaration says about its threads. The lists by stage have one entry for each stage.
+/// What a declaration says about its threads. The per-stage lists have one entry for each stage.
 #[derive(Clone, Debug, Default)]
 pub struct Fusing {
     /// Pairs of stages that share a thread already, the second directly after the first: `a + b`.
     pub pairs: Vec<(StageId, StageId)>,
-    /// By stage: the number of threads if the stage is a shard, which never shares a thread, and otherwise 0.
+    /// Per stage: the number of threads if the stage is a shard, which never shares a thread, and otherwise
+    /// 0.
     pub workers: Vec<usize>,
-    /// By stage: whether it must be the first on its thread, because it has an option for the whole thread,
+    /// Per stage: whether it must be the first on its thread, because it has an option for the whole thread,
     /// such as a core.
     pub leads: Vec<bool>,
 }
@@ -18,31 +19,31 @@ pub struct Fusing {
 /// Fuses stages until they need at most `most` threads. Returns the stages of each thread, in the order in
 /// which the thread runs them.
 ///
-/// A thread handles each batch with one of its stages after the other, and waits only for what its first
-/// stage waits for. So a stage can join a thread only if each stage that it waits on is earlier on that
-/// thread, or comes before the thread's first stage anyway. Two threads must never wait on each other,
-/// directly or through others.
+/// A thread runs its stages one after the other on each batch, and waits only for what its first stage waits
+/// for. So a stage can join a thread only if each stage that it waits on is earlier on that thread, or is
+/// upstream of the thread's first stage anyway. Two threads must never wait on each other, directly or
+/// indirectly.
 ///
-/// The search first fuses stages that follow each other with no other stage beside them, which costs no
-/// parallelism. Then it fuses a stage with the one that it waits on, and last stages that run side by side.
-/// Among equals it prefers the fusion that gives the shortest thread, and then the earliest stages. If that
-/// leads nowhere, it tries other ways, up to a limit.
+/// The search first fuses consecutive stages that have no parallel stage, which costs no parallelism. Next it
+/// fuses a stage with the stage that it waits on, and finally stages that run in parallel. It breaks ties by
+/// preferring the fusion that gives the shortest thread, and then the earliest stages. At a dead end it
+/// backtracks, up to a limit.
 ///
 /// # Errors
 /// Returns the smallest number of threads that the search found. Fewer are impossible, unless the search
 /// reached its limit.
 ///
 /// # Panics
-/// If a list by stage is shorter than the plan.
+/// If a per-stage list is shorter than the plan.
 pub fn fuse(plan: &Plan, fusing: &Fusing, most: usize) -> Result<Vec<Vec<StageId>>, usize> {
     let threads = unfused(plan, fusing);
     let mut search = Search { plan, fusing, most, fewest: usize::MAX, seen: Vec::new() };
     search.run(threads).ok_or(search.fewest)
 }
 
-/// The number of states after which the search gives up. It gets that far only if `most` is impossible, or
-/// almost: in most graphs the first way leads to a single thread.
-const STATES: usize = 1_000;
+/// The number of states after which the search gives up. It gets that far only if `most` is impossible or
+/// nearly so: in most graphs the first attempt leads to a single thread.
+const MAX_STATES: usize = 1_000;
 
 /// Inserts an item into a sorted list. The lists are short. The standard library's sorts take long to
 /// compile, and every user of the macro would wait for them.
@@ -51,7 +52,7 @@ fn insert<T: PartialOrd>(sorted: &mut Vec<T>, item: T) {
     sorted.insert(place, item);
 }
 
-/// A search for a way to fuse stages. It tries the best step first, and goes back if that leads nowhere.
+/// A search for a way to fuse stages. It tries the best step first, and backtracks at a dead end.
 struct Search<'a> {
     plan: &'a Plan,
     fusing: &'a Fusing,
@@ -68,7 +69,7 @@ impl Search<'_> {
             insert(&mut state, (thread[0].index(), set(thread)));
         }
         let Err(place) = self.seen.binary_search(&state) else { return None };
-        if self.seen.len() == STATES {
+        if self.seen.len() == MAX_STATES {
             return None;
         }
         self.seen.insert(place, state);
@@ -128,7 +129,7 @@ impl Search<'_> {
         true
     }
 
-    /// Returns which threads run before which, directly or through others.
+    /// Returns which threads run before which, directly or indirectly.
     fn before(&self, threads: &[Vec<StageId>]) -> Relation {
         let mut thread_of = vec![0; self.plan.order().len()];
         for (at, thread) in threads.iter().enumerate() {

@@ -1,8 +1,8 @@
 //! The words of `disruptor!`, with their documentation, for editors.
 //!
-//! In an editor, the macro's expansion names them where they are written, so that the editor completes and
-//! explains them. A compiled pipeline uses nothing of this. A test compares the texts with the macro's own
-//! table.
+//! In an editor, the macro's expansion refers to these items wherever the words are written, so that the
+//! editor completes and documents them. A compiled pipeline uses none of this. A test compares the texts with
+//! the macro's own table.
 #![allow(non_upper_case_globals)]
 
 use std::marker::PhantomData;
@@ -82,7 +82,7 @@ pub mod settings {
     ///
     /// Default: none. Example: `cores: [2, 3, 4];`
     pub const cores: Word = Word;
-    /// The largest number of threads; some stages then share one.
+    /// The maximum number of threads; some stages then share one.
     ///
     /// Default: a thread for each stage. Example: `threads: 2;`
     pub const threads: Word = Word;
@@ -120,9 +120,9 @@ pub mod options {
     ///
     /// Default: the pipeline's `wait`. Example: `wait: BusySpin`
     pub const wait: Word = Word;
-    /// The largest number of events in a batch.
+    /// The maximum number of events in a batch.
     ///
-    /// Default: the ring, or less if no handler learns about batches. Example: `batch: 512`
+    /// Default: the ring size, or less if no handler sees batch boundaries. Example: `batch: 512`
     pub const batch: Word = Word;
     /// What happens when the handler returns an error.
     ///
@@ -130,11 +130,11 @@ pub mod options {
     pub const on_error: Word = Word;
     /// The name of the stage's thread.
     ///
-    /// Default: the stage's. Example: `name: "risk-eu"`
+    /// Default: the stage's name. Example: `name: "risk-eu"`
     pub const name: Word = Word;
     /// How events are assigned to the workers of `[work; 4]`.
     ///
-    /// Default: in turns. Example: `shard: &account`
+    /// Default: round-robin. Example: `shard: &account`
     pub const shard: Word = Word;
     /// Called with the handler, on its thread, before the first event.
     ///
@@ -144,14 +144,14 @@ pub mod options {
     ///
     /// Default: nothing. Example: `stop: |handler| handler.close()`
     pub const stop: Word = Word;
-    /// Called with the handler, on its thread, when no event has come within the time limit of its wait.
+    /// Called with the handler, on its thread, when no event has arrived within the timeout of its wait.
     ///
     /// Default: nothing. Example: `timeout: |handler| handler.flush()`
     pub const timeout: Word = Word;
     /// A poller drives the stage on one of your threads; `release` or `end` says what happens when it is
     /// dropped.
     ///
-    /// Default: a thread and a handler of the stage's own. Example: `poll: release`
+    /// Default: the stage has its own thread and handler. Example: `poll: release`
     pub const poll: Word = Word;
 }
 
@@ -159,9 +159,9 @@ pub mod options {
 pub mod arguments {
     use disruptor_runtime::Sequence;
 
-    /// The event's place in the stream, an `i64`: the first event has 0.
+    /// The event's position in the stream, an `i64`: the first event has 0.
     pub const sequence: Sequence = 0;
-    /// True for the last event that is there for now: the moment to flush or to send what was collected.
+    /// True for the last event that is currently available: the moment to flush or to send buffered output.
     pub const end_of_batch: bool = true;
 }
 
@@ -181,7 +181,7 @@ pub mod overflow {
 
     /// Waits for a free slot.
     pub const block: Word = Word;
-    /// Returns an error that holds the event.
+    /// Returns an error instead of waiting.
     pub const error: Word = Word;
     /// Drops the event that is offered, and counts it.
     pub const drop_newest: Word = Word;
@@ -191,7 +191,7 @@ pub mod overflow {
 pub mod poll {
     use super::Word;
 
-    /// The pipeline goes on without a poller that is dropped.
+    /// The pipeline continues without the poller when it is dropped.
     pub const release: Word = Word;
     /// The pipeline ends when the poller is dropped.
     pub const end: Word = Word;
@@ -205,7 +205,7 @@ pub mod cores {
     pub const auto: Word = Word;
 }
 
-/// The waits, which need no path in a declaration.
+/// The wait strategies, which need no path in a declaration.
 pub mod waits {
     pub use disruptor_runtime::__private::names::*;
     pub use disruptor_runtime::wait::{
@@ -213,19 +213,19 @@ pub mod waits {
     };
 }
 
-/// The policies for errors, and the words for them.
+/// The error policies, and the words for them.
 pub mod policies {
     use super::Word;
     pub use disruptor_runtime::{Retry, Skip, Stop, Withhold};
 
     /// Ends the pipeline at the first error.
     pub const stop: Word = Word;
-    /// Goes on with the next event.
+    /// Continues with the next event.
     pub const skip: Word = Word;
-    /// Keeps the event from the stages that follow.
+    /// Withholds the event from downstream stages.
     pub const withhold: Word = Word;
-    /// Calls the handler again up to this many times, then ends the pipeline. `retry(Retry::times(3)…)` has
-    /// more options.
+    /// Retries the handler up to this many times, then stops the pipeline. `retry(Retry::times(3)…)` has more
+    /// options.
     pub fn retry<T>(_: T) -> Word {
         Word
     }

@@ -37,7 +37,7 @@ fn an_error_spells_out_the_cycle() {
     let found = problems(builder);
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(found[0].code, "cycle");
-    assert_eq!(found[0].text, "these stages wait on each other in a circle: `a -> b -> c -> a`");
+    assert_eq!(found[0].text, "these stages wait on each other in a cycle: `a -> b -> c -> a`");
     assert!(found[0].help.contains("remove one of these arrows"), "{}", found[0].help);
 }
 

@@ -90,9 +90,8 @@ fn broken(handler: Option<&Expr>) -> TokenStream {
     quote_mixed!({ #handler __disruptor::unknown() })
 }
 
-/// Generates statements with an expression that has no use, so that rustc checks it. There is a compile error
-/// already. A closure's parameters get rustc's error type, which suppresses errors that only follow from the
-/// first.
+/// Generates statements that contain an unused expression, so that rustc checks it. A compile error has
+/// already been reported. A closure's parameters get rustc's error type, which suppresses follow-on errors.
 pub(super) fn unused(expr: &Expr) -> TokenStream {
     let value = &expr.tokens;
     let Some(parameters) = expr.parameters() else { return quote_mixed!(let _ = #value;) };

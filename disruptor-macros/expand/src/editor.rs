@@ -1,5 +1,5 @@
-//! The expansion for editors. rustc never sees it. Each word of a declaration becomes a reference to what it
-//! means, so that an editor can complete, explain, colour and rename it.
+//! The expansion for editors. rustc never sees it. Each word of a declaration becomes a reference to the item
+//! it stands for, so that an editor can complete, document, highlight and rename it.
 //!
 //! For a completion, rust-analyzer expands the declaration twice: as it is written, and with a marker at the
 //! cursor. It finds the cursor in the first expansion by its offset in the second. So the tokens before a
@@ -84,7 +84,8 @@ impl Context<'_> {
         for clause in written.iter().filter(|clause| is_chain(clause)) {
             idents(clause, &mut self.chains);
         }
-        // All clauses need the event type, wherever its setting is. So it follows the first word.
+        // Every clause needs the event type, wherever the `event` setting is written. The type is therefore
+        // emitted right after the first word.
         let mut slot =
             Some(slot(written.iter().find(|clause| is_event(clause)).map_or(&[], |event| &event[2..])));
         let mut tokens = TokenStream::new();
@@ -213,7 +214,7 @@ fn is_name_of_pipeline(clause: &[TokenTree]) -> bool {
     }
 }
 
-/// Collects the identifiers of a chain, also those in groups.
+/// Collects the identifiers of a chain, including those in groups.
 fn idents(tokens: &[TokenTree], found: &mut Vec<Ident>) {
     for token in tokens {
         match token {
@@ -287,7 +288,7 @@ fn statement(template: &str, value: &[TokenTree]) -> TokenStream {
     code(template, &[&completed(value)])
 }
 
-/// Completes an expression that is only half typed, with a part that has no location.
+/// Completes a half-typed expression with tokens that have no location.
 fn completed(value: &[TokenTree]) -> TokenStream {
     let tokens: TokenStream = value.iter().cloned().collect();
     let rest = match value {

@@ -1,4 +1,4 @@
-//! Gives an error type to closures that end with `Ok(())` and name none anywhere.
+//! Gives an error type to closures that end with `Ok(())` and never name one.
 
 use disruptor_syntax::{Expr, is_punct};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
@@ -11,8 +11,8 @@ const HARMLESS: &str = " assert assert_eq assert_ne dbg debug_assert debug_asser
                         eprint eprintln format matches panic print println todo \
                         unimplemented unreachable vec write writeln ";
 
-/// Returns the handler. If it is a closure whose error type may be open, the runtime's `answer` makes it
-/// `BoxError`.
+/// Returns the handler. If it is a closure whose error type may be unconstrained, the runtime's `answer` sets
+/// that type to `BoxError`.
 pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
     let unchanged = || handler.tokens.clone();
     let Some(closure) = handler.closure() else { return unchanged() };

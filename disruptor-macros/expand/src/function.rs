@@ -1,7 +1,7 @@
 //! Handlers that a named pipeline gets as fields, for stages with an argument list: functions, or `Elsewhere`.
 //!
-//! Each such stage has a trait that binds either. So `Orders { risk: Elsewhere, … }` needs no function, and
-//! the program gets back what it has given.
+//! Each such stage has a trait that binds both kinds. `Orders { risk: Elsewhere, … }` therefore needs no
+//! function, and the program gets back the value that it passed in.
 
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use disruptor_topology::{Mode, Target};
@@ -16,7 +16,7 @@ pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> 
     let fields = &body.named.as_ref()?.handler_fields;
     let at = fields.iter().position(|field| *field == clause.name)?;
     let args = clause.args.as_deref()?;
-    // A type can change whole events, too, so the runtime has a trait for that.
+    // A handler type can also modify whole events, so the runtime has a trait for that case.
     let changes_events = matches!(args, [Arg::Access { access, .. }]
         if access.target == Target::Event && access.mode == Mode::Write);
     let has_trait = !changes_events && !bind::is_broken(body, clause);

@@ -4,8 +4,8 @@
 //! `StageSet`, and an expression that creates the pipeline. Only that expression contains the user's
 //! expressions. Everything else calls the runtime, so the block stays short enough to read.
 //!
-//! This is a crate of its own because cargo compiles a procedural macro only after all of its dependencies.
-//! As separate crates, this one and `disruptor-frontend` compile side by side.
+//! This is a separate crate because cargo compiles a procedural macro only after all of its dependencies. As
+//! separate crates, this one and `disruptor-frontend` compile in parallel.
 
 /// Like `quote!`, but with hygienic local variables: they can't clash with the user's.
 macro_rules! quote_mixed {
@@ -36,7 +36,7 @@ use disruptor_syntax::{Body, Declaration, ExpansionPlan, Report};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
-/// Generates the code of a declaration, also of one with errors. `crate_path` is the path of
+/// Generates the code of a declaration, even if it has errors. `crate_path` is the path of
 /// `disruptor-pipeline`. [`named_types`] generates the types of a named pipeline.
 #[must_use]
 pub fn expansion(crate_path: &TokenStream, declaration: Declaration) -> TokenStream {
@@ -86,8 +86,8 @@ fn imports(crate_path: &TokenStream, body: &Body) -> TokenStream {
     }
 }
 
-/// Returns the errors as statements, so that rustc reports each at its location. The first one also defines a
-/// variable: it has rustc's error type, which suppresses errors that only follow from it.
+/// Returns the errors as statements, so that rustc reports each at its location. The first statement also
+/// defines a variable with rustc's error type, which suppresses follow-on errors.
 fn errors(report: &Report) -> TokenStream {
     let name = local("error");
     let mut errors = TokenStream::new();
@@ -129,8 +129,8 @@ fn hygienic(name: &str) -> Ident {
     Ident::new(name, Span::mixed_site())
 }
 
-/// Returns the name of a local variable. The prefix `__` avoids a clash with a constant or unit struct of the
-/// user: in a pattern, that would be matched instead, whatever the span.
+/// Returns the name of a local variable. The prefix `__` avoids a clash with one of the user's constants or
+/// unit structs, which a pattern would match against regardless of the span.
 fn local(name: &str) -> Ident {
     local_at(name, Span::mixed_site())
 }

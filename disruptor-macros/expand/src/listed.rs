@@ -16,9 +16,9 @@ struct HandlerForm {
     factory: Option<TokenStream>,
     /// The type parameter for the user's expression.
     given: Ident,
-    /// The runtime's trait that requires `Send` of it.
+    /// The runtime's trait that requires the expression to be `Send`.
     movable: Ident,
-    /// The expression that stores it until the stage's thread starts.
+    /// The expression that stores the user's value until the stage's thread starts.
     keep: TokenStream,
     /// The type of that expression.
     kept: TokenStream,
@@ -43,8 +43,8 @@ impl HandlerForm {
 }
 
 /// Generates two functions and the calls that bind the handler. `disruptor_check` compares the handler with
-/// the list and tells rustc the types of a closure's parameters; `disruptor_bind` creates the stage. In one
-/// function, rustc would report a mistake more than once.
+/// the list and tells rustc the types of a closure's parameters; `disruptor_bind` creates the stage. With a
+/// single function, rustc would report each error more than once.
 pub(super) fn listed(
     body: &Body,
     args: &[Arg],
@@ -113,7 +113,7 @@ pub(super) fn listed(
         passed = quote_mixed!(#kind::pass(#passed));
         picks = next;
     }
-    // The last check requires that each worker of a shard can have a copy.
+    // The last check requires that the handler can be cloned for each worker of a shard.
     let (last, copy) = match &clone {
         None => (quote_mixed!(B), None),
         Some(_) => {

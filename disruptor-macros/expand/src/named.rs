@@ -66,7 +66,7 @@ pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenS
         .map_or_else(TokenStream::new, |named| types(crate_path, named, &plan, &fields(named, &body, &plan)))
 }
 
-/// Generates what a named pipeline has beside its types.
+/// Generates everything for a named pipeline except its types.
 pub(super) fn pipeline(
     crate_path: &TokenStream,
     named: &NamedPipeline,
@@ -79,8 +79,8 @@ pub(super) fn pipeline(
     let handlers = stages::handlers(plan);
     let stages = stages::stages(body, plan, Some(returned_in_struct(&named.name, plan, &fields)));
     let value = value::pipeline(body, plan);
-    // If there are errors, the value may not have the declared type. The error variable does, which prevents
-    // a second error.
+    // If there are errors, the value may not have the declared type. The error variable matches any type,
+    // which prevents a second error.
     let error = super::local("error");
     let value = if errors.is_empty() { value } else { quote!(let _ = { #value }; #error) };
     let count = progress_words::all(plan);
@@ -92,7 +92,8 @@ pub(super) fn pipeline(
     quote!(#imports #implementation)
 }
 
-/// Generates the same for an editor. `words` is the code that gives each word of the declaration a meaning.
+/// Generates the editor's version of a named pipeline. `words` is the code that gives each word of the
+/// declaration a meaning.
 pub(super) fn for_editor(
     named: &NamedPipeline,
     body: &Body,
@@ -101,7 +102,7 @@ pub(super) fn for_editor(
 ) -> TokenStream {
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
-    // These bounds name nothing that only the code for rustc has.
+    // These bounds refer to no item that exists only in the expansion for rustc.
     let bounds = |field: &Field<'_>| plain_bounds(body, plan, field);
     let implementation = implementation(named, body, plan, &fields, &TokenStream::new(), (&value, &bounds));
     quote!(#words #implementation)
@@ -244,7 +245,7 @@ fn implementation(
             type Pollers = #pollers;
         }
         impl #name<#(#units),*> {
-            /// What is declared, as a constant to be drawn.
+            /// The declared topology, as a constant that can be drawn.
             pub const TOPOLOGY: &'static __disruptor::Topology = &{
                 #topology
                 __disruptor::Topology {
@@ -325,7 +326,7 @@ fn bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds {
     (vec![returned, passes], bound)
 }
 
-/// The same, but a stage with an argument list takes only a function.
+/// Like [`bounds`], but a stage with an argument list accepts only a function.
 fn plain_bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds {
     let Field { kind, id, clause, .. } = field;
     if bind::is_broken(body, clause) {
@@ -379,7 +380,7 @@ pub(super) fn event(body: &Body) -> TokenStream {
     body.settings.event.as_ref().map_or_else(|| quote!(()), |event| event.kind.tokens.clone())
 }
 
-/// Returns the type of a wait strategy; without one, that of the default.
+/// Returns the type of a wait strategy, or the default strategy's type if none is given.
 fn wait(written: Option<&Expr>) -> TokenStream {
     written.and_then(value::wait_kind).unwrap_or_else(|| quote!(__disruptor::PhasedBackoff))
 }

@@ -1,7 +1,7 @@
 //! How a stage gets pointers to the parts of an event that its argument list names.
 //!
-//! A pattern takes them from the raw pointer. So the code never creates a reference to the whole event, and
-//! rustc itself rejects unions, packed fields and fields behind a `Deref`.
+//! A pattern takes the pointers from the raw event pointer. The code therefore never creates a reference to
+//! the whole event, and rustc itself rejects unions, packed fields and fields behind a `Deref`.
 
 use disruptor_syntax::{Arg, Body, PlannedStage};
 use disruptor_topology::{Mode, Target};
@@ -14,7 +14,7 @@ use super::{hygienic, local_at};
 pub(super) struct Part {
     /// The parameter's type in the bound of the handler.
     pub(super) kind: TokenStream,
-    /// The same type as the list contains it, for the comparison with the field's type.
+    /// The type as written in the list, for comparison with the field's type.
     pub(super) listed_type: TokenStream,
     /// The expression that the handler is called with.
     pub(super) pass: TokenStream,

@@ -86,12 +86,12 @@ pub(super) fn config(
 }
 
 /// Returns true if the code must require that the field is `Sync`: another stage may read it at the same
-/// time, and no earlier stage has the check.
+/// time, and no upstream stage has the check.
 fn is_shared(planned: &PlannedStage) -> bool {
     !planned.shared_fields.is_empty()
 }
 
-/// Returns the field's type if the list contains it.
+/// Returns the field's type if the list specifies it.
 fn written(arg: &Arg) -> Option<&TokenStream> {
     match arg {
         Arg::Access { kind, .. } => kind.as_ref(),
@@ -119,7 +119,7 @@ pub(super) fn view(body: &Body, clause: &StageClause, planned: &PlannedStage) ->
     }
 }
 
-/// Generates that type for a named pipeline, if the poller sees a field.
+/// Generates the view type of a named pipeline's poller, if the poller sees a field.
 pub(super) fn view_item(body: &Body, clause: &StageClause, planned: &PlannedStage) -> Option<TokenStream> {
     let (kind, (_, field)) = (view_kind(body, clause)?, field(body, clause)?);
     let event = &body.settings.event.as_ref()?.kind.tokens;

@@ -77,8 +77,8 @@ pub(super) fn stages(
         Some(returned_handlers) => returned_handlers,
         None => in_handlers(plan, &parameters),
     };
-    // The code calls no method on the plan: a trait of the user could have a method with the same name, and
-    // would then get access to the plan.
+    // The code calls no method on the plan: one of the user's traits could have a method with the same name,
+    // which would then get access to the plan.
     //
     // SAFETY of what is emitted: the plan has passed the topology's checks, or there is a compile error as
     // well. Ids count up. Barriers are the reduced upstreams; a fused stage needs none, because its upstreams
@@ -130,8 +130,8 @@ fn in_handlers(plan: &ExpansionPlan, parameters: &[Ident]) -> ReturnedHandlers {
     }
 }
 
-/// Returns the stages in launch order: a fused stage comes before the one that it follows, which takes it
-/// along.
+/// Returns the stages in launch order: a fused stage comes before the stage that it follows, which launches
+/// both.
 fn launch_order(plan: &ExpansionPlan) -> Vec<usize> {
     let mut order = vec![];
     for (head, stage) in plan.stages.iter().enumerate() {
@@ -264,7 +264,8 @@ fn add_waiters_on(plan: &ExpansionPlan, id: usize, waiters: &mut Vec<Option<usiz
     }
 }
 
-/// Adds a stage or the producer. If it is a poller with `poll: release`, also adds those that wait for it.
+/// Adds a stage or the producer. For a poller with `poll: release`, also adds everything that waits for the
+/// poller.
 fn add_waiter(plan: &ExpansionPlan, waiter: Option<usize>, waiters: &mut Vec<Option<usize>>) {
     if waiters.contains(&waiter) {
         return;

@@ -33,7 +33,8 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
             let kind = &event.kind.tokens;
             quote!(__disruptor::event::<#kind>())
         }
-        // This span is the user's: rustc adds its explanations only to code that seems to be the user's.
+        // This uses the user's span, because rustc adds its explanations only to code that appears to be the
+        // user's.
         None => quote_spanned!(place=> __disruptor::event()),
     };
     let head = format_ident!("{}", if settings.multi { "multi" } else { "single" });
@@ -60,7 +61,8 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     }
     let unused_exprs: Vec<_> = body.unused_exprs.iter().map(unused_value).collect();
     let input = input(body);
-    // clippy would replace a factory, `|| f()`, by `f`. But the macro takes `f` for the handler itself.
+    // clippy would replace a factory, `|| f()`, with `f`. But the macro would treat `f` as the handler
+    // itself.
     let made = body.stages.iter().any(StageClause::is_factory);
     let lint = made.then(|| quote!(#[allow(clippy::redundant_closure)]));
     // SAFETY of what is emitted: `bind` has created the stages as they are declared. The user's expressions
@@ -93,7 +95,7 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     }
 }
 
-/// Generates a method call for each setting that the pipeline gets in this way.
+/// Generates a method call for each setting that is applied by a method.
 fn calls(settings: &Settings) -> Vec<TokenStream> {
     // This pattern names every setting, so a new one can't be forgotten here.
     let Settings {
@@ -257,7 +259,7 @@ fn stage(
     }
 }
 
-/// Generates how the stage waits, if the stage or the pipeline has a `wait`.
+/// Generates the stage's wait strategy, if the stage or the pipeline has a `wait`.
 pub(super) fn stage_wait(body: &Body, clause: &StageClause) -> Option<TokenStream> {
     match (&clause.options.wait, &body.settings.wait) {
         (Some(expr), _) => Some(wait(expr)),
@@ -272,7 +274,7 @@ fn clone_of(name: &str) -> TokenStream {
     quote!(__disruptor::Clone::clone(&#shared))
 }
 
-/// Generates a statement with the second value of a setting, so that rustc checks it.
+/// Generates a statement with the value of a duplicate setting, so that rustc checks it.
 pub(super) fn unused_value(expr: &Expr) -> TokenStream {
     let tokens = qualified(expr.tokens.clone(), WAITS);
     let value = Expr { tokens, span: expr.span };
@@ -340,8 +342,8 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
             let item = format_ident!("{item}");
             quote!(use __disruptor::#item as #name;)
         }
-        // These names alone are no expressions: they are types with fields. `names` has constants that rustc
-        // can suggest instead.
+        // On their own, these names are not expressions: they are types with fields. `names` has constants
+        // that rustc can suggest instead.
         None if rest.is_empty() && WAITS_WITH_FIELDS.contains(&known) => {
             quote!(use __disruptor::names::#name;)
         }
@@ -386,8 +388,8 @@ fn on_error(expr: &Expr) -> TokenStream {
     }
 }
 
-/// Adds the runtime's path to each of these names that has none. The name of a type with fields alone
-/// becomes the default value of that type.
+/// Prefixes each of these names with the runtime's path, unless it already has a path. The bare name of a
+/// type with fields becomes that type's default value.
 fn with_runtime_paths(expr: &Expr, names: &[&str]) -> TokenStream {
     let tokens = qualified(expr.tokens.clone(), names);
     let list: Vec<_> = expr.tokens.clone().into_iter().collect();

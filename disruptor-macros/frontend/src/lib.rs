@@ -17,7 +17,7 @@ pub use parse::{clauses, is_named, parse};
 use disruptor_syntax::{Declaration, Report};
 use proc_macro2::TokenStream;
 
-/// Reads and checks a declaration. Reports all errors, but doesn't check what depends on one.
+/// Parses and checks a declaration. Reports all errors, but skips checks that depend on an erroneous part.
 #[must_use]
 pub fn read(input: TokenStream) -> Declaration {
     let mut report = Report::default();

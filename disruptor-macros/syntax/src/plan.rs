@@ -45,7 +45,7 @@ pub struct PlannedStage {
     /// poller drives the stage.
     pub polled: Option<&'static str>,
     /// True if the expansion must require that the event is `Sync`: this stage reads the whole event while
-    /// another stage may read it, too. Only the first such stage has it, as one check is enough.
+    /// another stage may also read it. It is set only for the first such stage, because one check is enough.
     pub event_shared: bool,
     /// The fields that must be `Sync`, because another stage may read them at the same time. Each field is
     /// listed at the first such stage only.
@@ -62,7 +62,8 @@ pub struct Workers {
 }
 
 impl PlannedStage {
-    /// Returns true if later stages continue without this one when its poller is dropped (`poll: release`).
+    /// Returns true if downstream stages continue without this stage when its poller is dropped (`poll:
+    /// release`).
     #[must_use]
     pub fn releases_on_drop(&self) -> bool {
         self.polled == Some("Release")

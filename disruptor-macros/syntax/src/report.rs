@@ -23,7 +23,7 @@ impl Report {
         self.errors.push((place.into(), with_help(text.into(), help.as_ref())));
     }
 
-    /// Adds a warning: what in correct code is hardly meant, and what to write instead.
+    /// Adds a warning about valid code that is probably unintended, and what to write instead.
     pub fn warning(&mut self, place: impl Into<Location>, text: impl Into<String>, help: impl AsRef<str>) {
         self.warnings.push((place.into(), with_help(text.into(), help.as_ref())));
     }

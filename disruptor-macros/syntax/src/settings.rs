@@ -9,13 +9,14 @@ pub struct Row {
     pub name: &'static str,
     /// What it does, in a few words.
     pub doc: &'static str,
-    /// What applies if it isn't written.
+    /// The default, which applies if it is omitted.
     pub default: &'static str,
     /// An example.
     pub example: &'static str,
 }
 
-/// Identifies a setting or an option. Where both have a word, such as `wait`, they share the key.
+/// Identifies a setting or an option. A setting and an option with the same name, such as `wait`, share a
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
     /// `event`
@@ -124,7 +125,7 @@ pub const SETTINGS: &[Row] = &[
     row(
         Key::Threads,
         "threads",
-        "the largest number of threads; some stages then share one",
+        "the maximum number of threads; some stages then share one",
         "a thread for each stage",
         "threads: 2;",
     ),
@@ -167,8 +168,8 @@ pub const OPTIONS: &[Row] = &[
     row(
         Key::Batch,
         "batch",
-        "the largest number of events in a batch",
-        "the ring, or less if no handler learns about batches",
+        "the maximum number of events in a batch",
+        "the ring size, or less if no handler sees batch boundaries",
         "batch: 512",
     ),
     row(
@@ -178,12 +179,12 @@ pub const OPTIONS: &[Row] = &[
         "the pipeline's `on_error`",
         "on_error: retry(3)",
     ),
-    row(Key::Name, "name", "the name of the stage's thread", "the stage's", "name: \"risk-eu\""),
+    row(Key::Name, "name", "the name of the stage's thread", "the stage's name", "name: \"risk-eu\""),
     row(
         Key::Shard,
         "shard",
         "how events are assigned to the workers of `[work; 4]`",
-        "in turns",
+        "round-robin",
         "shard: &account",
     ),
     row(
@@ -203,7 +204,7 @@ pub const OPTIONS: &[Row] = &[
     row(
         Key::Timeout,
         "timeout",
-        "called with the handler, on its thread, when no event has come within the time limit of its wait",
+        "called with the handler, on its thread, when no event has arrived within the timeout of its wait",
         "nothing",
         "timeout: |handler| handler.flush()",
     ),
@@ -212,7 +213,7 @@ pub const OPTIONS: &[Row] = &[
         "poll",
         "a poller drives the stage on one of your threads; `release` or `end` says what happens when it is \
          dropped",
-        "a thread and a handler of the stage's own",
+        "the stage has its own thread and handler",
         "poll: release",
     ),
 ];

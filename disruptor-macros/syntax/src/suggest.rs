@@ -17,8 +17,8 @@ pub fn closest<'a>(written: &str, candidates: &[&'a str]) -> Option<&'a str> {
     closest
 }
 
-/// Returns how many characters to insert, remove, replace or swap with a neighbour (optimal string
-/// alignment), ignoring case.
+/// Returns the edit distance: the number of insertions, deletions, substitutions and swaps of adjacent
+/// characters (optimal string alignment), ignoring case.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b) = (lower_case(a), lower_case(b));
     let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];

@@ -49,7 +49,7 @@ pub struct Settings {
     pub ring: Option<Expr>,
     /// True for `producers: multi`.
     pub multi: bool,
-    /// True if there is a `producers` setting, even one with a mistake.
+    /// True if there is a `producers` setting, even an invalid one.
     pub producers_given: bool,
     /// `wait`
     pub wait: Option<Expr>,
@@ -57,7 +57,7 @@ pub struct Settings {
     pub producer_wait: Option<Expr>,
     /// `overflow`: a variant of the runtime's `Overflow`.
     pub overflow: Option<&'static str>,
-    /// True if there is an `overflow` setting, even one with a mistake.
+    /// True if there is an `overflow` setting, even an invalid one.
     pub overflow_given: bool,
     /// `on_error`
     pub on_error: Option<Expr>,
@@ -104,7 +104,7 @@ pub struct StageClause {
     pub handler: Option<Expr>,
     /// True if an error in the list or handler has been reported. Later checks skip the stage.
     pub has_error: bool,
-    /// True if the stage also gets the events that earlier stages withhold.
+    /// True if the stage also receives the events that upstream stages withhold.
     pub sees_withheld: bool,
 }
 
@@ -133,7 +133,7 @@ pub struct Options {
     pub poll: Option<&'static str>,
 }
 
-/// What an option is about. It decides which stages can have the option.
+/// What an option applies to. This determines which stages can have the option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// The stage's thread. Only the first stage of a thread can have the option.
@@ -298,8 +298,8 @@ impl StageClause {
         takes.is_none_or(|takes| takes == self.arity() || takes == 0)
     }
 
-    /// Returns true if the expression creates the handler on the stage's thread. That is a closure without
-    /// parameters, since every handler has some.
+    /// Returns true if the expression is a factory, which creates the handler on the stage's thread. A
+    /// factory is a closure without parameters; every handler has at least one.
     pub fn is_factory(&self) -> bool {
         self.arity() > 0 && self.handler.as_ref().and_then(Expr::parameters) == Some(0)
     }

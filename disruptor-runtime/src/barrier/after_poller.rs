@@ -1,5 +1,5 @@
-//! Barriers for the stages and producers that wait for a poller that may be dropped while events flow. After
-//! the drop they wait for what the poller waited for.
+//! Barriers for the stages and producers that wait for a poller that may be dropped while the pipeline runs.
+//! After the drop they wait for the poller's upstreams.
 
 use super::{Barrier, Visit, has_progress};
 use crate::Sequence;
@@ -11,19 +11,19 @@ use crate::sync::Ordering;
 
 /// Waits for a poller, and once that is released, for its `upstreams`.
 ///
-/// Later stages get the events that the poller hadn't handled, as soon as the upstreams let them through. The
-/// upstreams have always handled at least as much as the poller.
+/// Downstream stages receive the events that the poller hadn't handled, as soon as the upstreams release
+/// them. The upstreams have always handled at least as much as the poller.
 #[derive(Clone, Debug, Default)]
 pub struct AfterPoller<const STAGE: usize, U> {
     seen: i64,
-    /// Kept here, as a release is final.
+    /// Cached here, because a release is final.
     released: bool,
     upstreams: U,
 }
 
 impl<M: Memory, const STAGE: usize, U: Barrier<M>> Barrier<M> for AfterPoller<STAGE, U> {
     /// If only producers are left upstream, this stage is the first to see holes. It checks for them from the
-    /// beginning, as the poller's word reports them like that of a first stage.
+    /// start, because the poller's word reports them just as a first stage's word does.
     const FIRST: bool = U::FIRST;
 
     #[inline(always)]
@@ -68,18 +68,18 @@ impl<const STAGE: usize, U> AfterPoller<STAGE, U> {
     }
 }
 
-/// Holds back the producers by a poller that waits only for them. Once that is released, they are held back
-/// by what they have published themselves.
+/// Gates the producers on a poller that waits only for them. Once the poller is released, the producers are
+/// gated on what they have published themselves.
 ///
-/// The poller's word then goes on: everything below its count is published, and may be overwritten once the
-/// ring is used up. A claim that is still being written holds back those that would lap it.
+/// The poller's word then keeps advancing: everything below its count is published, and may be overwritten
+/// when the ring wraps. A claim that is still being written holds back the producers that would lap it.
 #[derive(Clone, Debug, Default)]
 pub struct PollerGate<const STAGE: usize> {
     seen: i64,
 }
 
 impl<const STAGE: usize> PollerGate<STAGE> {
-    /// Returns the poller's word; if the poller is released, what is published.
+    /// Returns the poller's word or, if the poller is released, the published position.
     fn word<M: Memory>(memory: &M) -> i64 {
         let words = memory.stage(STAGE);
         // Acquire: pairs with the Release of the poller, and of the threads that have advanced the word
@@ -93,8 +93,8 @@ impl<const STAGE: usize> PollerGate<STAGE> {
             let published = memory.head().poll_slow(progress::count(floor), memory.ring(), closing);
             if progress::count(published) > progress::count(floor) {
                 // Release: threads that start from this word also see that everything below it is published.
-                // This must happen before anybody claims the room that it makes: the word must never name a
-                // slot that is overwritten.
+                // This must happen before any producer claims the slots that it frees: the word must never
+                // refer to an overwritten slot.
                 words.word.fetch_max(progress::count(published) | END, Ordering::Release);
                 return published;
             }

@@ -1,4 +1,5 @@
-//! When a pipeline has ended, and which slots were emptied then. `memory::end` does the work.
+//! Tracks whether a pipeline has ended, and which slots were emptied at that point. `memory::end` does the
+//! work.
 
 use std::ops::Range;
 
@@ -20,13 +21,13 @@ pub(crate) struct End {
 pub(crate) struct Progress {
     /// The number of stages, workers and pollers that haven't ended. Each may touch events.
     pub(crate) users: usize,
-    /// There are no users any more, and nobody can become one.
+    /// No users are left, and no new user can enter.
     pub(crate) ended: bool,
     /// The number of threads that are dropping events.
     pub(crate) dropping: usize,
     /// The slots whose events were dropped, one bit each; empty if there are none.
     pub(crate) emptied: Vec<u64>,
-    /// Claims that producers gave up because they got no room. They never touch their slots.
+    /// Claims that producers abandoned because no slots became free. The producers never touch those slots.
     pub(crate) given_up: Vec<Range<Sequence>>,
 }
 
@@ -38,7 +39,7 @@ impl End {
         !progress.ended
     }
 
-    /// Records a claim that was given up because it got no room.
+    /// Records a claim that was abandoned because no slots became free.
     pub(crate) fn give_up(&self, claim: Range<Sequence>) {
         lock(&self.progress).given_up.push(claim);
     }
@@ -50,7 +51,8 @@ impl End {
         progress.ended && progress.dropping == 0
     }
 
-    /// Marks these of 64 slots as emptied, and returns those that weren't marked before.
+    /// Marks the given slots, out of a group of 64, as emptied. Returns the slots that weren't already
+    /// marked.
     pub(crate) fn take(&self, ring: usize, word: usize, slots: u64) -> u64 {
         let mut progress = lock(&self.progress);
         if progress.emptied.is_empty() {

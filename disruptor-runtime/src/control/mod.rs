@@ -17,15 +17,15 @@ use crate::sync::{
     Arc, AtomicU32, Condvar, Mutex, MutexGuard, OnceLock, Ordering, PoisonError, Tally, lock, thread,
 };
 
-/// The states of a pipeline, which only ever moves to a later one.
+/// The states of a pipeline. A pipeline only ever moves forward through them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u32)]
 pub(crate) enum State {
-    /// Events flow.
+    /// The pipeline accepts and handles events.
     Open = 0,
-    /// No more events are taken; published ones are still handled.
+    /// No more events are accepted; published events are still handled.
     Closing = 1,
-    /// No more events are taken, and none is handled.
+    /// No more events are accepted or handled.
     Halted = 2,
 }
 
@@ -40,7 +40,7 @@ enum EndCause {
     Handle,
 }
 
-/// The state of a pipeline that isn't read while events flow.
+/// The pipeline's cold state, which the hot path doesn't read.
 #[derive(Debug)]
 pub struct Control {
     /// The pipeline's name.
@@ -51,7 +51,7 @@ pub struct Control {
     plan: Mutex<Arc<RunPlan>>,
     running: Mutex<Starts>,
     /// The number of running stages. Updated before `running`, so that the last stage can report the end
-    /// before waiting threads go on.
+    /// before waiting threads resume.
     alive: Tally,
     ended: Condvar,
     /// The threads of stages that were added while the pipeline runs, each with the id of its stage.
@@ -62,16 +62,17 @@ pub struct Control {
     dropped: Tally,
     pub(crate) reports: Reports,
     pub(crate) end: End,
-    /// Set once this process has its part of a pipeline that runs in several.
+    /// Set once this process has joined a multi-process pipeline.
     joined: OnceLock<()>,
 }
 
-/// The running starts of stages. Words are reused, so a word alone doesn't identify a stage.
+/// Which launch of a stage currently runs on each word. Words are reused, so a word alone doesn't identify a
+/// stage.
 #[derive(Debug)]
 struct Starts {
-    /// The number of starts so far.
+    /// The number of launches so far.
     count: u64,
-    /// For each word, the number of the start that runs on it, from 1 on; 0 if there is none.
+    /// For each word, the number of the launch that runs on it, counting from 1; 0 if there is none.
     on: Vec<u64>,
 }
 
@@ -95,7 +96,7 @@ impl Control {
         }
     }
 
-    /// Records that this process has its part of a pipeline that runs in several.
+    /// Records that this process has joined a multi-process pipeline.
     pub(crate) fn join(&self) {
         self.joined.get_or_init(|| ());
     }
@@ -132,7 +133,7 @@ impl Control {
             Some(failure)
         };
         drop(kept);
-        // Dropped outside of the lock: this is a user's error, whose destructor may ask for the first
+        // Dropped outside of the lock: this is a user's error value, whose destructor may query the first
         // failure, or panic.
         drop_quietly(surplus);
     }
@@ -162,7 +163,7 @@ impl Control {
         Arc::clone(&lock(&self.plan))
     }
 
-    /// The error for producers once the pipeline takes no more events.
+    /// The error that producers get once the pipeline accepts no more events.
     pub(crate) fn closed(&self) -> Closed {
         Closed::new(match (self.failure(), self.state(), *lock(&self.end_cause)) {
             (Some(failure), ..) => Why::Failed(failure),
@@ -222,7 +223,8 @@ impl Control {
         // Relaxed: a count that orders no other data.
         let before = self.dropped.fetch_add(count as u64, Ordering::Relaxed);
         let after = before + count as u64;
-        // Reports the first drop, and then each doubling, as a feed may drop events at any rate.
+        // Reports the first drop, and then each time the count doubles, because a feed may drop events at any
+        // rate.
         if has_doubled(before, after) {
             self.reports.send(Report::Dropped(after));
         }
@@ -254,7 +256,8 @@ impl Control {
         self.ended.notify_all();
     }
 
-    /// Waits until no stage runs, or until the limit has passed. Returns the stages that still run.
+    /// Waits until no stage is running, or until the timeout expires. Returns the stages that are still
+    /// running.
     pub(crate) fn wait_for_end(&self, limit: Option<Duration>) -> Vec<&'static str> {
         let running = self.wait_while(limit, |running| running.on.iter().any(|start| *start != 0));
         let words: Vec<_> = (0..running.on.len()).filter(|word| running.on[*word] != 0).collect();
@@ -265,13 +268,13 @@ impl Control {
         stages
     }
 
-    /// Returns the starts that run on these words, for [`wait_for`](Self::wait_for).
+    /// Returns the launches that run on these words, for [`wait_for`](Self::wait_for).
     pub(crate) fn starts(&self, words: &[usize]) -> Vec<(usize, u64)> {
         let running = lock(&self.running);
         words.iter().map(|word| (*word, running.on[*word])).filter(|(_, start)| *start != 0).collect()
     }
 
-    /// Waits until none of these starts runs. Returns false if the limit has passed first.
+    /// Waits until none of these launches is running. Returns false on timeout.
     pub(crate) fn wait_for(&self, starts: &[(usize, u64)], limit: Option<Duration>) -> bool {
         let any = |running: &Starts| starts.iter().any(|(word, start)| running.on[*word] == *start);
         !any(&self.wait_while(limit, any))
@@ -280,11 +283,11 @@ impl Control {
     fn wait_while(
         &self,
         limit: Option<Duration>,
-        goes_on: impl Fn(&Starts) -> bool,
+        is_running: impl Fn(&Starts) -> bool,
     ) -> MutexGuard<'_, Starts> {
         let begun = Instant::now();
         let mut running = lock(&self.running);
-        while goes_on(&running) {
+        while is_running(&running) {
             let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()));
             if left == Some(Duration::ZERO) {
                 break;

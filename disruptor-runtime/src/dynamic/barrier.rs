@@ -31,8 +31,8 @@ struct Seen {
     value: i64,
 }
 
-/// Announces the producers' gaps to later stages, for one ring's length after the last gap. A declared
-/// stage's `Place::note_gaps` does the same, but only for stages that always wait for the producers.
+/// Announces the producers' gaps to downstream stages, for one lap of the ring after the last gap. Declared
+/// stages use `Place::note_gaps` for this, which works only for stages that always wait for the producers.
 #[derive(Clone, Debug, Default)]
 struct GapFlag {
     flag: i64,
@@ -52,7 +52,7 @@ impl Upstreams {
         memory.is_leaving(self.own)
     }
 
-    /// Replaces each released poller by what that poller waited for. Returns false if no poller was released.
+    /// Replaces each released poller with its upstreams. Returns false if no poller was released.
     #[cold]
     fn skip_released<E: Send + Sync, P: Publication>(
         &mut self,
@@ -75,8 +75,9 @@ impl Upstreams {
         if forwarded {
             words.sort_unstable();
             words.dedup();
-            // If only the producers are left, this stage now looks for gaps itself. Later stages may still
-            // have gaps ahead that only the poller has seen, so this announces gaps for one lap of the ring.
+            // If only the producers are left, this stage must check for gaps itself. Downstream stages may
+            // still have gaps ahead that only the poller has seen, so this announces gaps for one lap of the
+            // ring.
             let gaps = GapFlag { flag: HOLES, until: next + memory.ring() as i64 };
             self.source = Source::of(&words, gaps);
         }
@@ -94,7 +95,7 @@ impl Source {
 }
 
 impl GapFlag {
-    /// Returns the word of the producers, with [`HOLES`] if later stages must look for gaps.
+    /// Returns the producers' word, with [`HOLES`] if downstream stages must check for gaps.
     #[inline(always)]
     fn add_to(&mut self, word: i64, next: Sequence, ring: usize) -> i64 {
         if word & HOLES != 0 {

@@ -8,7 +8,7 @@ use disruptor_topology::parse;
 use super::erased::AnyWait;
 use super::launch::Built;
 use super::memory::Dynamic;
-use super::problem::{self, BuildError, MOST_SLOTS, Problem};
+use super::problem::{self, BuildError, MAX_SLOTS, Problem};
 use super::registry::{NewStage, Registry};
 use super::stage::{Role, Stage};
 use super::{Many, One};
@@ -22,15 +22,16 @@ use crate::sync::{Arc, UnsafeCell};
 use crate::wait::{PhasedBackoff, Wait};
 
 /// The default number of progress words. Each stage and each worker needs one.
-const ROOM: usize = 64;
+const DEFAULT_WORDS: usize = 64;
 
 /// Builds a pipeline whose stages are known only at run time. The [module](super) has an example.
 ///
 /// 1. Create the builder with [`single`](Self::single) or [`multi`](Builder::multi), for one or several
 ///    producers.
 /// 2. Add the stages: in code with [`handle_events_with`](Self::handle_events_with) and
-///    [`after`](Self::after), or from a text with [`chains`](Self::chains).
-/// 3. Call [`build`](Self::build). It returns every mistake in the description at once, each with its remedy.
+///    [`after`](Self::after), or from a string with [`chains`](Self::chains).
+/// 3. Call [`build`](Self::build). It returns all errors in the description at once, each with a suggested
+///    fix.
 /// 4. Start the pipeline with [`Built::spawn`].
 ///
 /// Events must be `Send` and `Sync`, as any two stages may read them at the same time.
@@ -78,7 +79,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
             wakes: false,
             overflow: Overflow::default(),
             settings: SystemSettings::default(),
-            room: ROOM,
+            room: DEFAULT_WORDS,
             first: 0,
             stages: Vec::new(),
             arrows: Vec::new(),
@@ -93,7 +94,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         self
     }
 
-    /// Sets how stages wait for events, unless a stage has a wait of its own. The default is
+    /// Sets how stages wait for events, unless a stage has its own wait strategy. The default is
     /// [`PhasedBackoff`].
     pub fn wait<W: Wait + Clone>(&mut self, wait: W) -> &mut Self {
         self.wait = AnyWait::new(wait);
@@ -160,29 +161,30 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         self
     }
 
-    /// Adds stages that wait for the producers. Returns them as a group, to which you can add later stages.
+    /// Adds stages that wait for the producers. Returns them as a group, to which you can add downstream
+    /// stages.
     pub fn handle_events_with(&mut self, stages: impl IntoIterator<Item = Stage<E>>) -> Group<'_, E, P> {
         self.add(stages, Vec::new())
     }
 
-    /// Returns the stages with these names as a group, to which you can add later stages. The named stages
-    /// may be added before or after this call.
+    /// Returns the stages with these names as a group, to which you can add downstream stages. The named
+    /// stages may be added before or after this call.
     pub fn after<N: Into<String>>(&mut self, names: impl IntoIterator<Item = N>) -> Group<'_, E, P> {
         let names = names.into_iter().map(Into::into).collect();
         Group { builder: self, names }
     }
 
-    /// Makes the stage `to` wait for the stage `from`. Add both stages with other calls.
+    /// Makes the stage `to` wait for the stage `from`. Both stages must be added separately.
     pub fn arrow(&mut self, from: impl Into<String>, to: impl Into<String>) -> &mut Self {
         self.arrows.push((from.into(), to.into()));
         self
     }
 
-    /// Adds stages in the order that a text describes, for example one from a configuration: `< a -> (b, c)
-    /// -> d > < b -> e >`. The syntax is that of `disruptor!`.
+    /// Adds stages in the order that a string describes, for example from a config file: `< a -> (b, c) ->
+    /// d > < b -> e >`. The syntax is the same as in `disruptor!`.
     ///
-    /// Write a pool as `[work; 4]`. As each stage has a thread of its own here, `a + b` means `a -> b`.
-    /// [`build`](Self::build) reports mistakes in the text.
+    /// Write a pool as `[work; 4]`. Each stage has its own thread here, so `a + b` means `a -> b`.
+    /// [`build`](Self::build) reports errors in the string.
     pub fn chains(&mut self, chains: &str, stages: impl IntoIterator<Item = Stage<E>>) -> &mut Self {
         let given: Vec<_> = stages.into_iter().collect();
         let workers = |name: &str| given.iter().find(|stage| stage.name == name).map(Stage::workers);
@@ -230,7 +232,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
     /// Checks the description, then allocates and fills the ring.
     ///
     /// # Errors
-    /// [`BuildError`] with every mistake in the description: cycles, stages that write events while another
+    /// [`BuildError`] with every error in the description: cycles, stages that write events while another
     /// stage accesses them, unknown or duplicate names, a missing stage, or an invalid ring size.
     ///
     /// # Panics
@@ -243,7 +245,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
             problems.extend(found);
             Vec::new()
         });
-        if !ring.is_power_of_two() || ring > MOST_SLOTS {
+        if !ring.is_power_of_two() || ring > MAX_SLOTS {
             problems.push(problem::ring(ring));
         }
         if !problems.is_empty() {
@@ -294,7 +296,7 @@ fn fill<E>(
     Some(slots.into_boxed_slice())
 }
 
-/// A group of stages of a [`Builder`], to which you can add later stages.
+/// A group of stages of a [`Builder`], to which you can add downstream stages.
 pub struct Group<'a, E, P = One> {
     builder: &'a mut Builder<E, P>,
     names: Vec<String>,

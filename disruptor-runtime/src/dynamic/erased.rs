@@ -1,4 +1,4 @@
-//! Boxes for handlers, waits and policies, whose types a pipeline that is built at run time doesn't know. A
+//! Boxes that erase the types of handlers, wait strategies and policies, for pipelines built at run time. A
 //! stage calls its handler through the box once per slice of a batch. The calls for single events within the
 //! slice are direct.
 
@@ -13,17 +13,17 @@ use crate::wait::{Blocks, Idle, UNDECLARED_PARK, Wait};
 /// A handler that is returned to the user.
 pub(crate) type AnyHandler = Box<dyn Any + Send>;
 
-/// [`Apply`] for handlers of any type. All of them learn where their batches end.
+/// [`Apply`] for handlers of any type. All of them are told where their batches end.
 trait Erased<E>: Send {
     /// # Safety
-    /// The same as for [`HandlerSlot::make`].
+    /// See [`HandlerSlot::make`].
     unsafe fn make(&mut self);
     fn may_withhold(&mut self) -> bool;
     fn start(&mut self);
     fn batch_start(&mut self, size: usize, backlog: usize);
     fn timeout(&mut self, next: Sequence);
     /// # Safety
-    /// The same as for [`Apply::apply`].
+    /// See [`Apply::apply`].
     unsafe fn apply(
         &mut self,
         events: *mut [E],
@@ -40,7 +40,7 @@ where
     A: Apply<E> + Bound<HandlerSlot: HandlerSlot<Back: 'static>>,
 {
     unsafe fn make(&mut self) {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.handler_slot().make() };
     }
 
@@ -67,7 +67,7 @@ where
         closes: bool,
         at: &mut Sequence,
     ) -> Result<Verdict, Failed> {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { Apply::apply(self, events, first, closes, at) }
     }
 
@@ -92,7 +92,7 @@ pub(super) struct BoxedSlot<E> {
 }
 
 impl<E> Boxed<E> {
-    /// Boxes a handler that is bound to the way in which it is called.
+    /// Boxes a handler that is already bound to its calling convention.
     pub(super) fn new<A>(apply: A) -> Self
     where
         A: Apply<E> + Bound<HandlerSlot: HandlerSlot<Back: 'static>> + 'static,
@@ -107,7 +107,7 @@ impl<E> HandlerSlot for BoxedSlot<E> {
     type Back = AnyHandler;
 
     unsafe fn make(&mut self) {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.inside.make() };
         self.is_there = true;
     }
@@ -165,7 +165,7 @@ unsafe impl<E> Apply<E> for Boxed<E> {
         closes: bool,
         at: &mut Sequence,
     ) -> Result<Verdict, Failed> {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.0.inside.apply(events, first, closes, at) }
     }
 
@@ -174,18 +174,18 @@ unsafe impl<E> Apply<E> for Boxed<E> {
     }
 }
 
-/// A boxed wait.
+/// A boxed wait strategy.
 pub struct AnyWait {
     /// The mutex makes producers `Sync`, and with them the errors that return a producer. Code with exclusive
     /// access doesn't lock it.
     inside: Mutex<Box<dyn ErasedWait>>,
     blocks: bool,
-    /// Whether this pipeline sends wake-ups. Otherwise the wait sleeps for short times instead of parking.
+    /// Whether this pipeline sends wake-ups. If not, the wait strategy sleeps briefly instead of parking.
     may_park: bool,
 }
 
 trait ErasedWait: Send {
-    fn idle(&mut self, looks: u32) -> Idle;
+    fn idle(&mut self, polls: u32) -> Idle;
     fn dozes(&self) -> bool;
     fn gathers(&self) -> bool;
     fn gives_way(&self) -> bool;
@@ -194,8 +194,8 @@ trait ErasedWait: Send {
 }
 
 impl<W: Wait + Clone> ErasedWait for W {
-    fn idle(&mut self, looks: u32) -> Idle {
-        Wait::idle(self, looks)
+    fn idle(&mut self, polls: u32) -> Idle {
+        Wait::idle(self, polls)
     }
 
     fn dozes(&self) -> bool {
@@ -233,7 +233,7 @@ impl AnyWait {
         self.blocks
     }
 
-    /// Adapts the wait to a pipeline that sends wake-ups or doesn't.
+    /// Adapts the wait strategy to whether the pipeline sends wake-ups.
     pub(super) fn in_pipeline(self, wakes: bool) -> Self {
         Self { may_park: wakes, ..self }
     }
@@ -248,8 +248,8 @@ impl Clone for AnyWait {
 impl Wait for AnyWait {
     const BLOCKS: bool = true;
 
-    fn idle(&mut self, looks: u32) -> Idle {
-        match self.inside.get_mut().unwrap_or_else(PoisonError::into_inner).idle(looks) {
+    fn idle(&mut self, polls: u32) -> Idle {
+        match self.inside.get_mut().unwrap_or_else(PoisonError::into_inner).idle(polls) {
             Idle::Park(limit) if !Wait::dozes(self) && (!self.may_park || !self.blocks) => {
                 thread::sleep(limit.unwrap_or(UNDECLARED_PARK).min(UNDECLARED_PARK));
                 Idle::Look
@@ -288,8 +288,8 @@ impl WakingWait {
 impl Wait for WakingWait {
     const BLOCKS: bool = true;
 
-    fn idle(&mut self, looks: u32) -> Idle {
-        Wait::idle(&mut self.0, looks)
+    fn idle(&mut self, polls: u32) -> Idle {
+        Wait::idle(&mut self.0, polls)
     }
 
     fn dozes(&self) -> bool {

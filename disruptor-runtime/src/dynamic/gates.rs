@@ -1,14 +1,14 @@
 //! The gates of a pipeline that is built at run time: the progress words that hold back its producers. The
-//! list changes while events flow.
+//! list changes while the pipeline runs.
 //!
-//! Producers read the list under a lock, and only when they have used up the room that they know of, or a lap
-//! of the ring. This makes changes safe:
+//! Producers read the list under a lock, and only when they have used up their known free slots, or completed
+//! a lap of the ring. Changes are safe for these reasons:
 //!
 //! - A producer's limit is at most the lowest gate plus the size of the ring, computed with the list locked.
 //!   No gate is beyond the events that are published without a gap.
-//! - A new stage takes the count of those events, `s`, under the lock, and starts there. Limits that were
-//!   granted before are at most `s` plus the ring, so they overwrite nothing from `s` on. Limits that are
-//!   granted later respect the new stage.
+//! - A new stage reads the count of those events, `s`, under the lock, and starts there. Limits granted
+//!   earlier are at most `s` plus the ring size, so they overwrite nothing from `s` on. Limits granted later
+//!   respect the new stage.
 //! - Events that one of several producers has claimed and not yet published are at `s` or later, and so
 //!   beyond every gate. No producer laps them, even if the older stages leave.
 //! - When a stage has ended, the words that it waited for replace its word in the list.
@@ -38,16 +38,16 @@ struct Gate {
 }
 
 impl Gate {
-    /// The bits of the word that count. The end of a stage that is being removed doesn't, as its gate is
-    /// about to be replaced.
+    /// The bits of the word that matter. The end flag of a stage that is being removed is masked out, because
+    /// its gate is about to be replaced.
     fn mask(&self) -> i64 {
         if self.leaving { !END } else { !0 }
     }
 }
 
 impl GateList {
-    /// Returns the joined word of all gates, to a producer that wants to go beyond `next` and that has last
-    /// seen the values `seen`.
+    /// Returns the joined word of all gates, for a producer that wants to advance beyond `next` and last saw
+    /// the values `seen`.
     fn poll<E: Send + Sync, P: Publication>(
         &mut self,
         memory: &Dynamic<E, P>,
@@ -91,12 +91,12 @@ impl GateList {
 }
 
 impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
-    /// Lets the gates begin where the stream begins. Called before there is a gate.
+    /// Sets the gates' starting position to the start of the stream. Called before any gate exists.
     pub(super) fn begin_gates(&self) {
         lock(&self.gates).floor = self.head().claimed();
     }
 
-    /// Adds gates for new stages. Returns the first sequence that these stages are sure to get.
+    /// Adds gates for new stages. Returns the first sequence that these stages are guaranteed to receive.
     pub(super) fn add_gates(&self, own: &[usize], gates: &[usize]) -> Sequence {
         let mut list = lock(&self.gates);
         let from = progress::count(list.published(self));
@@ -144,7 +144,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
 pub struct Gates {
     /// The version of the list that `seen` belongs to.
     version: u64,
-    /// The value last seen of each gate. It is read again only when it is used up.
+    /// The last value seen at each gate. It is reloaded only after the producer has caught up with it.
     seen: Vec<i64>,
 }
 

@@ -28,7 +28,7 @@ impl Handlers {
                 break;
             }
             drop(registry);
-            // Another thread is adding a stage. It starts, and ends at once.
+            // Another thread is adding a stage. That stage will start and then exit immediately.
             thread::sleep(Duration::from_micros(50));
         }
         memory.cold().control.wait_for_end(None);

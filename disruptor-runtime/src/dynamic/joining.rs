@@ -5,8 +5,8 @@ use super::registry::Joined;
 use crate::memory::{Memory, wake_all};
 use crate::publication::Publication;
 
-/// Removes a new stage when dropped, unless the stage has started. The system may refuse its threads, and the
-/// user's code may panic before that.
+/// Removes a new stage when dropped, unless the stage has started. The OS may fail to start its threads, and
+/// the user's code may panic before that.
 pub(super) struct Joining<'a, E: Send + Sync, P: Publication> {
     memory: &'a Dynamic<E, P>,
     joined: &'a Joined,
@@ -26,8 +26,8 @@ impl<'a, E: Send + Sync, P: Publication> Joining<'a, E, P> {
 impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
     fn drop(&mut self) {
         let Self { memory, joined } = *self;
-        // Joins the threads first: the last thing that a thread does is to report the end of the stage with
-        // its word. Its start was cancelled.
+        // Joins the threads first: a thread's last action is to report, by its word, that the stage has
+        // ended. The stage's start was cancelled.
         memory.cold().control.threads_of(joined.id).into_iter().for_each(|thread| drop(thread.join()));
         let mut registry = memory.registry();
         // The stage has handled nothing, and no stage waits for it. The words that it should have waited for

@@ -64,8 +64,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         Self { memory, stages, wait, producer_wait, overflow, settings, pages }
     }
 
-    /// Returns the stages and their order. Draw them with `{}`, `to_mermaid()` or `to_dot()`. The process
-    /// keeps each topology that is asked for, once.
+    /// Returns the stages and their order. Draw them with `{}`, `to_mermaid()` or `to_dot()`. Each distinct
+    /// topology that is requested stays allocated for the life of the process.
     #[must_use]
     pub fn topology(&self) -> &'static Topology {
         self.memory.cold().control.stage_list.topology()
@@ -77,19 +77,19 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         Stages::new(Arc::clone(&self.memory), self.wait.clone(), self.settings.stack_size)
     }
 
-    /// Returns a handle that watches the pipeline, and that can end it from another thread.
+    /// Returns a handle that monitors the pipeline, and that can stop it from another thread.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         let memory: Arc<Dynamic<E, P>> = Arc::clone(&self.memory);
         Monitor::new(memory)
     }
 
-    /// Starts each stage on a thread of its own, and returns the producer and the running pipeline. When it
-    /// returns, all threads run and are pinned.
+    /// Starts each stage on its own thread, and returns the producer and the running pipeline. When it
+    /// returns, all threads are running and pinned.
     ///
     /// # Errors
-    /// [`SpawnError`]; no thread is left then. [`SpawnError::Pollers`] if the pipeline has pollers: start it
-    /// with [`spawn_with_pollers`](Self::spawn_with_pollers).
+    /// [`SpawnError`], in which case no thread is left running. [`SpawnError::Pollers`] if the pipeline has
+    /// pollers: start it with [`spawn_with_pollers`](Self::spawn_with_pollers).
     pub fn spawn(self) -> Result<(DynamicProducer<E, P>, Running<Handlers>), SpawnError> {
         let pollers: Vec<_> =
             (self.stages.iter()).filter(|(stage, _)| matches!(stage.role, Role::Poller(_))).collect();
@@ -106,7 +106,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
     /// them.
     ///
     /// # Errors
-    /// [`SpawnError`]; no thread is left then.
+    /// [`SpawnError`], in which case no thread is left running.
     pub fn spawn_with_pollers(self) -> Result<WithPollers<E, P>, SpawnError> {
         let Self { memory, stages, wait, producer_wait, overflow, settings, pages } = self;
         // SAFETY: the gates are the stages for which no other stage waits; `add_gates` and the functions that
@@ -181,7 +181,7 @@ pub(super) fn launch<E: Send + Sync + 'static, P: Publication + 'static>(
             let count = workers.len();
             let start = |(at, handler)| {
                 let (waits, options) = ((wait.clone(), on_error.clone()), options(at, thread(Some(at))));
-                // SAFETY: as above. The registry has refused workers that write and share events by key.
+                // SAFETY: as above. The registry has rejected workers that write and share events by key.
                 unsafe {
                     let worker = Worker::new(handler, share.clone(), at, count);
                     plan_thread(plan, worker, joined, at, waits, options)
@@ -230,7 +230,7 @@ where
         stage = stage.name(name);
     }
     let upstreams = Upstreams::new(word, &joined.upstreams);
-    // SAFETY: the caller guarantees the same.
+    // SAFETY: the caller upholds the same contract.
     unsafe { plan.stage::<_, AnyWait, _, _, _, _>(stage, word, upstreams, ()) }
 }
 

@@ -1,5 +1,5 @@
-//! The memory of a pipeline that is built at run time: the same words and ring as in a declared one, with
-//! sizes that are known only then.
+//! The memory of a pipeline that is built at run time: the same words and ring as in a declared pipeline, but
+//! sized at run time.
 
 use std::mem::MaybeUninit;
 
@@ -39,12 +39,12 @@ struct Hot<E> {
     wakes: bool,
 }
 
-/// Tells a stage to end, and tells later stages what to wait for instead.
+/// Tells a stage to stop, and tells downstream stages what to wait for instead.
 #[derive(Default)]
 pub(super) struct Removal {
     /// True if the stage must end because it is being removed.
     pub(super) leaving: AtomicBool,
-    /// Set if the stage was a poller and is released: later stages wait for this instead.
+    /// Set if the stage was a poller and is released: downstream stages wait for this instead.
     pub(super) forward: Mutex<Option<Forward>>,
 }
 
@@ -101,7 +101,7 @@ unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
     }
 
     fn is_leaving(&self, word: usize) -> bool {
-        // Relaxed: the stage reads this again and again, and it guards no other data.
+        // Relaxed: the stage polls this flag repeatedly, and it guards no other data.
         self.removal(word).leaving.load(Ordering::Relaxed)
     }
 
@@ -119,9 +119,9 @@ unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
         let upstreams = registry.upstreams(id);
         *lock(&self.removal(word).forward) = Some(Forward { words: upstreams.clone() });
         // The end is stored while the gates are locked. Otherwise a producer could find it in the list, and
-        // take it for the end of the pipeline.
+        // mistake it for the end of the pipeline.
         self.replace_gate(word, &upstreams, || {
-            // Release: later stages that see the end also see what to wait for instead.
+            // Release: downstream stages that see the end also see what to wait for instead.
             self.stage(word).word.store(last | END, Ordering::Release);
         });
         let free = registry.release(id);
@@ -179,7 +179,8 @@ impl<E, P: Publication> Dynamic<E, P> {
         &self.hot.removals[word]
     }
 
-    /// Locks the stage list. While it is locked, no user code may run, and only the gates may be locked, too.
+    /// Locks the stage list. While this lock is held, no user code may run, and the only other lock that may
+    /// be taken is the gates' lock.
     pub(super) fn registry(&self) -> MutexGuard<'_, Registry> {
         lock(&self.registry)
     }

@@ -1,5 +1,5 @@
-//! Pipelines that are built at run time, for example from a configuration. While events flow, stages can be
-//! added and removed.
+//! Pipelines that are built at run time, for example from a configuration. Stages can be added and removed
+//! while the pipeline runs.
 //!
 //! ```
 //! use disruptor_runtime::dynamic::{Builder, Stage};
@@ -68,15 +68,14 @@
 //!
 //! # Costs
 //!
-//! For each batch, a stage pays two calls through a pointer, loads of the ring's size and address, and a look
-//! through the list of stages that it waits for. For each event it pays nothing, unless its handler is
-//! [boxed](Stage::boxed). A producer takes a lock when it has used up the room that it knows of, and a single
-//! producer also once per lap of the ring. If one stage blocks while it waits, all stages send wake-ups.
-//! Events must be `Sync`, and stages are never fused. The page `docs/builder.md` of the repository has
-//! measurements.
+//! For each batch, a stage pays for two indirect calls, loads of the ring's size and address, and a scan of
+//! its list of upstream stages. There is no cost per event, unless its handler is [boxed](Stage::boxed). A
+//! producer takes a lock when it has used up its known free slots; a single producer also takes it once per
+//! lap of the ring. If any stage has a blocking wait strategy, all stages send wake-ups. Events must be
+//! `Sync`, and stages are never fused. The page `docs/builder.md` of the repository has measurements.
 //!
-//! Names of stages, and topologies that somebody asks for, are kept for the life of the process, each once. A
-//! pipeline that keeps adding stages under new names grows by them.
+//! Stage names and requested topologies are interned for the life of the process. A pipeline that keeps
+//! adding stages under new names therefore keeps using more memory.
 
 mod barrier;
 mod builder;

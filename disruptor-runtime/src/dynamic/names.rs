@@ -9,14 +9,14 @@ use crate::sync::process::Mutex;
 static NAMES: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
 static TOPOLOGIES: Mutex<Vec<&'static Topology>> = Mutex::new(Vec::new());
 
-/// Returns the name with a static lifetime. Each name is kept once, so a stage that is added again and again
-/// under one name needs no more memory.
+/// Returns the name with a static lifetime. Names are interned, so repeatedly adding a stage under the same
+/// name needs no more memory.
 pub(crate) fn intern(name: &str) -> &'static str {
     keep(&NAMES, |known| *known == name, || Box::leak(name.into()))
 }
 
-/// Returns the kept topology for which `is_this` is true, or keeps the one that `make` creates. Each is kept
-/// once, and only if somebody has asked for it.
+/// Returns the interned topology for which `is_this` is true, or interns the one that `make` creates. A
+/// topology is stored only on request, and only once.
 pub(super) fn intern_topology(
     is_this: impl Fn(&Topology) -> bool,
     make: impl FnOnce() -> Topology,

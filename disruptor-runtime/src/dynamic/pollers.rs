@@ -36,15 +36,15 @@ use crate::wait::Wake;
 /// ```
 pub type Poller<E, P = One> = crate::Poller<Dynamic<E, P>, Upstreams, AnyWait, WholeEvent>;
 
-/// Limits the number of events that each poll of such a poller handles: see [`Take`](crate::Take).
+/// Limits the number of events that a [`Poller`] handles in each poll: see [`Take`](crate::Take).
 pub type Take<'a, E, P = One> = crate::Take<'a, Dynamic<E, P>, Upstreams, AnyWait, WholeEvent>;
 
-/// The future of such a poller: see [`Polling`](crate::Polling).
+/// The future of a [`Poller`]: see [`Polling`](crate::Polling).
 #[cfg(feature = "async")]
 pub type Polling<'p, E, R, F, P = One> =
     crate::Polling<'p, Dynamic<E, P>, Upstreams, AnyWait, WholeEvent, R, F>;
 
-/// Creates the poller of a new stage. It gets every event from the sequence in its word on.
+/// Creates the poller of a new stage. It receives every event, starting at the sequence in its word.
 ///
 /// # Safety
 /// No other stage uses the word, and `joined` contains the words that the stage waits for.

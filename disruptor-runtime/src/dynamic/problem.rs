@@ -1,4 +1,4 @@
-//! The mistakes in the description of a pipeline, with texts that name the stages.
+//! Errors in the description of a pipeline, with messages that name the stages.
 
 use std::error::Error;
 use std::fmt;
@@ -7,10 +7,10 @@ use disruptor_topology::{Code, Concern, Finding, Graph};
 
 use super::registry::NewStage;
 
-/// A mistake in the description of a pipeline, or of a stage that is added to one.
+/// An error in the description of a pipeline, or of a stage that is added to one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The kind of mistake, in kebab case: `cycle`, `conflict`, `unknown-stage` and so on.
+    /// The kind of error, in kebab case: `cycle`, `conflict`, `unknown-stage` and so on.
     pub code: &'static str,
     /// What is wrong.
     pub text: String,
@@ -25,10 +25,10 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why a pipeline couldn't be built, with every mistake in its description.
+/// Why a pipeline couldn't be built, with every error in its description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildError {
-    /// The mistakes; at least one.
+    /// The errors; at least one.
     pub problems: Vec<Problem>,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for BuildError {
 
 impl Error for BuildError {}
 
-/// Finds a mistake in the description of a single stage.
+/// Finds an error in the description of a single stage.
 pub(super) fn of_stage(new: &NewStage) -> Option<Problem> {
     let name = &new.name;
     if new.workers == 0 {
@@ -89,9 +89,9 @@ pub(super) fn no_room(needed: usize, left: usize) -> Problem {
 
 /// The size of the ring is invalid.
 pub(super) fn ring(slots: usize) -> Problem {
-    let near = slots.checked_next_power_of_two().map_or(MOST_SLOTS, |next| next.min(MOST_SLOTS));
+    let near = slots.checked_next_power_of_two().map_or(MAX_SLOTS, |next| next.min(MAX_SLOTS));
     let text = format!("a ring cannot have {slots} slots");
-    let help = format!("choose a power of two from 1 to {MOST_SLOTS}, such as {near}");
+    let help = format!("choose a power of two from 1 to {MAX_SLOTS}, such as {near}");
     Problem { code: "ring", text, help }
 }
 
@@ -104,7 +104,7 @@ pub(super) fn memory(slots: usize, bytes: usize) -> Problem {
 
 /// The largest ring. Pending claims, which may exceed the ring, must stay far below the flags of a progress
 /// word.
-pub(super) const MOST_SLOTS: usize = 1 << 40;
+pub(super) const MAX_SLOTS: usize = 1 << 40;
 
 /// Converts a finding of the topology's checks. Replaces help texts that mention the macro's syntax.
 pub(super) fn of_finding(finding: &Finding, graph: &Graph) -> Problem {
@@ -138,7 +138,7 @@ fn conflict(finding: &Finding, graph: &Graph) -> Option<String> {
     ))
 }
 
-/// Converts a finding in a text of chains, and adds its position.
+/// Converts a finding in a string of chains, and adds its position.
 pub(super) fn in_text(finding: &Finding, chains: &str) -> Problem {
     let place = finding.concerns.iter().find_map(|concern| match concern {
         Concern::Text(range) => chains.get(range.clone()).map(|text| (range.start, text)),
@@ -166,7 +166,7 @@ pub(super) fn not_in_chains(name: &str) -> Problem {
     Problem { code: Code::Unreachable.as_str(), text, help }
 }
 
-/// The chains give a pool another number of workers than it has.
+/// The number of workers in the chains differs from the pool's actual number.
 pub(super) fn other_count(name: &str, said: usize, given: usize) -> Problem {
     let text = format!("the chains say `[{name}; {said}]`, but the pool `{name}` has {given} workers");
     let help = format!(

@@ -32,7 +32,8 @@ pub(super) struct Member {
     pub(super) name: &'static str,
     writes: bool,
     pub(super) poller: bool,
-    /// The ids of the stages that it waits for, without those that others imply; empty for the producers.
+    /// The ids of its upstream stages, excluding those implied by others; empty if it waits for the
+    /// producers.
     pub(super) after: Vec<u64>,
     pub(super) words: Vec<usize>,
     /// The words of released pollers that it may still read.
@@ -57,7 +58,7 @@ pub(super) struct NewStage {
     pub(super) writes: bool,
     pub(super) poller: bool,
     pub(super) workers: usize,
-    /// True if workers share events by key. They must not write then.
+    /// True if workers share events by key, in which case they must not write.
     pub(super) by_key: bool,
     pub(super) after: Vec<String>,
 }
@@ -117,12 +118,12 @@ impl Registry {
         })
     }
 
-    /// Returns the current stages and their order, for drawings and monitors. The process keeps each topology
-    /// that is asked for, once.
+    /// Returns the current stages and their order, for drawings and monitors. Each distinct topology that is
+    /// requested stays allocated for the life of the process.
     pub(crate) fn topology(&self) -> &'static Topology {
         let graph = self.graph();
-        // The check finds no mistakes, because new stages are checked, and no stage leaves while others wait
-        // for it. It only fails when the last stage has left.
+        // The check finds no errors, because new stages are checked, and no stage leaves while others wait
+        // for it. It fails only when the last stage has left.
         let plan = check(&graph).ok();
         let upstreams = |stage| plan.as_ref().map_or(&[][..], |plan| plan.upstreams(stage));
         let gates = |stage| plan.as_ref().is_some_and(|plan| plan.gates().contains(&stage));
@@ -229,7 +230,7 @@ impl Registry {
         }
     }
 
-    /// Adds stages that are checked.
+    /// Adds stages that have passed the checks.
     fn add(&mut self, new_stages: &[NewStage], stages: &[StageId], plan: &Plan) -> Vec<Joined> {
         let first_id = self.next_id;
         let before = self.members.len();
@@ -291,7 +292,7 @@ impl Registry {
         after.map(|other| other.name.to_owned()).collect()
     }
 
-    /// Returns the words of all stages before the stage with this word, direct and indirect.
+    /// Returns the words of all stages upstream of the stage with this word, directly or indirectly.
     pub(crate) fn before(&self, word: usize) -> Vec<usize> {
         let Some(id) = self.id_of(word) else { return Vec::new() };
         let member = |id: u64| self.members.iter().find(|member| member.id == id);
@@ -315,8 +316,8 @@ impl Registry {
         Some((member, freed))
     }
 
-    /// Removes a poller. The stages that waited for it now wait for what it waited for. Returns the words
-    /// that are free now. The poller's own word isn't among them if other stages may still read it.
+    /// Removes a poller. Its downstream stages wait for its upstreams instead. Returns the words that become
+    /// free, which exclude the poller's own word if other stages may still read it.
     pub(super) fn release(&mut self, id: u64) -> Vec<usize> {
         let Some(at) = self.members.iter().position(|member| member.id == id) else { return Vec::new() };
         let poller = self.members.remove(at);

@@ -12,9 +12,9 @@ use crate::wait::Wait;
 
 /// Describes a stage: its name, its handler and its options.
 ///
-/// The handler can only read events, so stages may run at the same time. A stage that is created with
-/// [`writing`](Self::writing) may also change them. No other stage may run at the same time then, which
-/// [`Builder::build`](super::Builder::build) checks.
+/// The handler can only read events, so stages may run concurrently. A stage that is created with
+/// [`writing`](Self::writing) may also modify them. No other stage may run concurrently with such a stage,
+/// which [`Builder::build`](super::Builder::build) checks.
 ///
 /// ```
 /// use disruptor_runtime::dynamic::Stage;
@@ -45,7 +45,7 @@ pub(super) enum Role<E> {
     One(Boxed<E>),
     /// Several workers that share the events.
     Pool(Vec<Boxed<E>>, Share<E>),
-    /// A thread of the user.
+    /// One of the user's threads.
     Poller(OnDrop),
 }
 
@@ -62,8 +62,8 @@ impl<E: 'static> Stage<E> {
         Self::of(name, false, Role::One(Boxed::new(ByRef::new(pointed(handler)))))
     }
 
-    /// Creates a stage whose handler is made on the stage's own thread and stays there, so it need not be
-    /// `Send`. The pipeline returns `()` for it.
+    /// Creates a stage whose handler is constructed on the stage's own thread and stays there, so it doesn't
+    /// have to be `Send`. The pipeline returns `()` for it.
     pub fn made<H: Handler<E> + 'static>(
         name: impl Into<String>,
         factory: impl FnOnce() -> H + Send + 'static,
@@ -81,8 +81,8 @@ impl<E: 'static> Stage<E> {
         Self::of(name, true, Role::One(Boxed::new(ByMut::new(given(handler)))))
     }
 
-    /// Creates a stage with several workers, each on a thread of its own. Each event goes to one of them:
-    /// they take turns, unless [`by_key`](Self::by_key) is set. Later stages wait for all workers.
+    /// Creates a stage with several workers, each on its own thread. Each event goes to one worker:
+    /// round-robin, unless [`by_key`](Self::by_key) is set. Downstream stages wait for all workers.
     pub fn pool<H>(name: impl Into<String>, workers: impl IntoIterator<Item = H>) -> Self
     where
         H: Handler<E> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Adds and removes stages while events flow.
+//! Adds and removes stages while the pipeline runs.
 
 use std::fmt;
 use std::time::Duration;
@@ -35,11 +35,13 @@ use crate::sync::{Arc, Mutex, Ordering, lock};
 /// Adds stages to a running pipeline, and removes them. Get it from [`Built::stages`](super::Built::stages)
 /// before you start the pipeline. It is cheap to clone, and may outlive the pipeline.
 ///
-/// An added stage gets every event from a certain sequence on, in order and once. The other stages lose
-/// nothing and don't wait. Only producers that need room at that moment wait for the change.
+/// An added stage receives every event from its starting sequence on, in order and exactly once. The other
+/// stages lose nothing and don't wait. Only producers that need free slots at that moment wait for the
+/// change.
 pub struct Stages<E, P = One> {
     memory: Arc<Dynamic<E, P>>,
-    /// The wait of stages that have none of their own. Locked, because a wait need not be `Sync`.
+    /// The default wait strategy for stages. Behind a lock, because a wait strategy doesn't have to be
+    /// `Sync`.
     wait: Arc<Mutex<AnyWait>>,
     /// The stack size of each thread in bytes, if it was set.
     stack_size: Option<usize>,
@@ -52,10 +54,10 @@ pub enum AddError {
     /// The pipeline hasn't started.
     #[error("the pipeline is not running: start it with `spawn` first, or add the stage to the builder")]
     NotRunning,
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     #[error(transparent)]
     Closed(#[from] Closed),
-    /// The stage doesn't fit the current ones. The value has all reasons.
+    /// The stage conflicts with the current stages. The value lists all reasons.
     #[error("the stage cannot be added{}", list(.0))]
     Refused(Vec<Problem>),
     /// The stage's thread couldn't start.
@@ -105,11 +107,11 @@ pub enum RemoveError {
     /// The pipeline has ended, and its handlers are collected.
     #[error(transparent)]
     Closed(#[from] Closed),
-    /// The stage still handles a batch. It ends after that batch, and then holds nothing back. Call again to
-    /// get its handler.
+    /// The stage is still handling a batch. It stops after that batch, and then holds nothing back. Call
+    /// `remove` again to get its handler.
     #[error(
-        "`{stage}` still handles a batch after {waited:?}, and ends after that: call `remove` again for its \
-         handler"
+        "`{stage}` is still handling a batch after {waited:?}, and will stop after that batch: call `remove` \
+         again to get its handler"
     )]
     Overdue {
         /// The stage's name.
@@ -142,7 +144,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         // Cloned before the stage is added, as this runs the user's code.
         let wait = lock(&self.wait).clone();
-        // Keeps the pipeline's events until the new threads are counted.
+        // Keeps the pipeline's events alive until the new threads are counted.
         let _entering = self.enter()?;
         let (joined, from) = self.join(after, &stage)?;
         // The code below runs the user's code, which may panic.
@@ -165,7 +167,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         Ok(from)
     }
 
-    /// Adds a poller that waits for the producers. Drive it on a thread of your own.
+    /// Adds a poller that waits for the producers. Drive it on your own thread.
     pub fn poller(&self, name: impl Into<String>, on_drop: OnDrop) -> Result<Poller<E, P>, AddError> {
         self.poller_after([""; 0], name, on_drop)
     }
@@ -186,7 +188,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         Ok(unsafe { poller(Arc::clone(&self.memory), &joined, wait, on_drop) })
     }
 
-    /// Keeps the events of a running pipeline while a stage is being added. Fails if the pipeline has ended.
+    /// Keeps the events of a running pipeline alive while a stage is being added. Fails if the pipeline has
+    /// ended.
     fn enter(&self) -> Result<Entering<'_, Dynamic<E, P>>, Closed> {
         Entering::new(&*self.memory).ok_or_else(|| self.memory.cold().control.closed())
     }
@@ -209,7 +212,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         let joined = registry.join(&[new_stage(stage, &after)], &[]).map_err(AddError::Refused)?;
         let Some(joined) = joined.into_iter().next() else { unreachable!("one stage was added") };
-        // The stages that it waits for remain gates: they may be behind the sequence at which the new stage
+        // Its upstream stages remain gates: they may not have reached the sequence at which the new stage
         // begins.
         let from = self.memory.add_gates(&joined.words, &joined.words);
         Ok((joined, from))
@@ -283,8 +286,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if !by.is_empty() {
             return Err(RemoveError::WaitedOn { stage, by });
         }
-        // Another stage counts only if it has started, as its start may still fail. A stage that is leaving
-        // already may always be asked again.
+        // Another stage counts only once it has started, because its start may still fail. A stage that is
+        // already leaving can always be asked to leave again.
         let mut others = registry.members().iter().filter(|member| member.id != id);
         if !leaves && !others.any(|other| other.state == State::Live) {
             return Err(RemoveError::Last { stage });
@@ -300,7 +303,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             if self.memory.stage(word).word.load(Ordering::Acquire) & END != 0 {
                 self.memory.replace_gate(word, &upstreams, || ());
             }
-            // Relaxed: the stage reads this again and again. The caller wakes parked stages afterwards.
+            // Relaxed: the stage polls this flag repeatedly. The caller wakes parked stages afterwards.
             self.memory.removal(word).leaving.store(true, Ordering::Relaxed);
         }
         // Read while the registry is locked, as the words still belong to this stage.
@@ -320,13 +323,14 @@ struct Leaving {
     id: u64,
     stage: &'static str,
     words: Vec<usize>,
-    /// The starts of its threads. They distinguish them from threads that used, or will use, the same words.
+    /// The launch numbers of its threads, which distinguish them from earlier or later threads on the same
+    /// words.
     starts: Vec<(usize, u64)>,
 }
 
 impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
-    /// Replaces the gate of a removed stage that has ended by what it waited for. Does nothing if the stage
-    /// isn't being removed, or if this is done already.
+    /// Replaces the gate of a removed stage that has ended with its upstreams. Does nothing if the stage
+    /// isn't being removed, or if the gate is already replaced.
     pub(super) fn detach(&self, id: u64, word: usize) {
         {
             let mut registry = self.registry();

@@ -18,8 +18,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> DynamicProducer<E, P> {
     /// Turns this producer into one for asynchronous tasks, which also has `publish_async` and
     /// `publish_batch_async` (feature `async`).
     ///
-    /// This needs a pipeline that sends wake-ups. It does if one of its stages or the producer was built with
-    /// a blocking wait, or if you have called [`Builder::wake_ups`](super::Builder::wake_ups).
+    /// The pipeline must send wake-ups. It sends them if one of its stages or the producer was built with a
+    /// blocking wait strategy, or if you have called [`Builder::wake_ups`](super::Builder::wake_ups).
     ///
     /// ```
     /// use disruptor_runtime::dynamic::{Builder, Stage};

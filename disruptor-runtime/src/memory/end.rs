@@ -6,9 +6,8 @@
 //! the ring is freed. Slots that a producer may still be writing at that moment are left alone: their events
 //! are dropped when they are published.
 //!
-//! A slot whose event was dropped is marked in [`End`], and holds nothing. It is granted to no producer any
-//! more, as the stream is closed; no stage reads it, as all have ended; and the ring skips it when it is
-//! freed.
+//! A slot whose event was dropped is marked in [`End`], and holds nothing. No producer can claim it, because
+//! the stream is closed; no stage reads it, because all have ended; and the ring skips it when it is freed.
 
 use std::mem::needs_drop;
 use std::ops::Range;
@@ -22,8 +21,9 @@ use crate::panics::quietly;
 use crate::publication::Publication;
 use crate::sync::{Ordering, UnsafeCell, fence, lock, seen_in_time, thread};
 
-/// How long a processor may take to make a store visible to others. It takes nanoseconds.
-const SHOWN: Duration = Duration::from_micros(100);
+/// An upper bound on how long a CPU takes to make a store visible to other CPUs. In practice it takes
+/// nanoseconds.
+const STORE_VISIBILITY_DELAY: Duration = Duration::from_micros(100);
 
 /// Call this when a stage, worker or poller has ended and touches no event any more.
 pub(crate) fn leave<M: Memory>(memory: &M) {
@@ -31,11 +31,11 @@ pub(crate) fn leave<M: Memory>(memory: &M) {
     check(memory);
 }
 
-/// Ends the pipeline if no stage is left and it takes no more events. Call this whenever one of the two has
-/// become true.
+/// Ends the pipeline if no stage is left and it accepts no more events. Call this whenever either condition
+/// becomes true.
 pub(crate) fn check<M: Memory>(memory: &M) {
     if memory.takes_events() {
-        // The thread that closes it calls this again.
+        // The thread that closes the pipeline calls this again.
         return;
     }
     let control = &memory.cold().control;
@@ -52,7 +52,7 @@ pub(crate) fn check<M: Memory>(memory: &M) {
         if !drop_events(memory) {
             // An event that is being published right now may not be visible yet; see `published`.
             fence(Ordering::SeqCst);
-            thread::sleep(SHOWN);
+            thread::sleep(STORE_VISIBILITY_DELAY);
             drop_events(memory);
         }
     }
@@ -64,9 +64,9 @@ pub(crate) fn check<M: Memory>(memory: &M) {
 /// Drops these events if they were published after the end. Call this after each publication.
 ///
 /// A claim that was granted before the close may be published after the last stage has ended. Either this
-/// sees the close, or the thread that ends the pipeline sees the publication: it waits until the processors
-/// have made their stores visible. If both miss it all the same, the event stays until the ring is freed, and
-/// nothing worse happens. Events that own nothing need none of this.
+/// function sees the close, or the thread that ends the pipeline sees the publication, because that thread
+/// waits until all CPUs have made their stores visible. If both still miss it, the only consequence is that
+/// the event stays until the ring is freed. Events that own nothing need none of this.
 #[inline(always)]
 pub(crate) fn published<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     if const { needs_drop::<M::Event>() } {
@@ -114,8 +114,8 @@ fn drop_events<M: Memory>(memory: &M) -> bool {
     all
 }
 
-/// Drops the events in these slots out of 64, except those that were dropped before. It holds no lock
-/// meanwhile, as their destructors may call the pipeline.
+/// Drops the events in the given slots, out of a group of 64, unless they were already dropped. It holds no
+/// lock while it does so, because their destructors may call into the pipeline.
 fn drop_slots<M: Memory>(memory: &M, word: usize, slots: u64) {
     let mut taken = memory.cold().control.end.take(memory.ring(), word, slots);
     while taken != 0 {

@@ -11,7 +11,8 @@ use crate::sync::Arc;
 /// A future that is ready when the pipeline has ended, from [`Running::ended`](crate::Running::ended) and
 /// [`Monitor::ended`](crate::Monitor::ended).
 ///
-/// It borrows nothing, so it can be moved into a task. It keeps the pipeline's memory until it is dropped.
+/// It borrows nothing, so it can be moved into a task. It keeps the pipeline's memory alive until it is
+/// dropped.
 #[must_use = "a future does nothing before it is awaited"]
 pub struct Ended {
     memory: Arc<dyn AnyMemory>,

@@ -1,5 +1,5 @@
 //! The memory of a pipeline: its progress words at fixed offsets, followed by its ring. Several processes can
-//! share these. What belongs to one process alone comes after them.
+//! share these. Process-local state comes after them.
 
 pub(crate) mod end;
 #[cfg(feature = "async")]
@@ -12,7 +12,7 @@ use std::ptr;
 use end::drop_rest;
 #[cfg(feature = "async")]
 pub use ended::Ended;
-pub(crate) use segment::{learn_failure, passed_before};
+pub(crate) use segment::{passed_before, shared_failure};
 
 use crossbeam_utils::CachePadded;
 use disruptor_topology::Topology;
@@ -53,7 +53,7 @@ pub unsafe trait Memory: AnyMemory {
     /// The words of all stages, with one entry for each worker of a shard.
     fn stages(&self) -> &[StageWords];
 
-    /// What only this process uses of the stages, in the same order.
+    /// The process-local state of the stages, in the same order.
     fn local_words(&self) -> &[LocalWords];
 
     /// Whether anybody waits for the producers.
@@ -78,8 +78,8 @@ pub unsafe trait Memory: AnyMemory {
         false
     }
 
-    /// Called when the stage with this word has stored its end and touches no event any more. Its handler
-    /// hasn't been told yet.
+    /// Called when the stage with this word has stored its end and no longer touches any event. Its handler
+    /// hasn't been notified yet.
     fn left(&self, word: usize) {
         let _ = word;
     }
@@ -90,7 +90,7 @@ pub unsafe trait Memory: AnyMemory {
         let words = self.stage(word);
         // Relaxed: the store of the end, which comes next, publishes this to readers that see the end.
         words.cold.released.store(true, Ordering::Relaxed);
-        // The end has no other flags: from here on, later stages check for holes themselves.
+        // The end has no other flags: from here on, downstream stages check for holes themselves.
         self.end_stage(word, progress::count(last));
     }
 
@@ -122,7 +122,7 @@ pub struct StageWords {
     pub(crate) counters: CachePadded<Counters>,
 }
 
-/// The words of a stage that aren't touched while events flow.
+/// The words of a stage that the hot path doesn't touch.
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct ColdWords {
@@ -130,18 +130,18 @@ pub(crate) struct ColdWords {
     pub(crate) advanced: Waiting,
     /// Number of events that the stage skipped because its handler failed on them.
     pub(crate) skipped: Tally,
-    /// Mark of the thread that the stage runs on; 0 while there is none.
+    /// Identifies the thread that the stage runs on; 0 while there is none.
     pub(crate) thread: Mark,
     /// Whether this was a poller that is dropped and holds nobody back.
     released: AtomicBool,
 }
 
-/// What only this process uses of a stage.
+/// The process-local state of a stage.
 #[derive(Default)]
 pub struct LocalWords {
     /// The threads of this process that wait for the stage to advance.
     pub(crate) advanced: Parking,
-    /// The events that the stage withholds from later stages.
+    /// The events that the stage withholds from downstream stages.
     pub(crate) withheld: Marks,
 }
 
@@ -169,12 +169,12 @@ pub struct RingMemory<E, P, const N: usize, const S: usize> {
     shared: SharedPart<E, P, N, S>,
     local: [LocalWords; S],
     cold: Cold,
-    /// Set if `shared` lies in a segment: see `segment`.
+    /// Set if `shared` is stored in a segment: see `segment`.
     this: OnceLock<Weak<Self>>,
 }
 
-/// The part of a pipeline's memory that several processes can share, laid out in this order. It fills whole
-/// pages, so that a process can replace them by those of a segment.
+/// The part of a pipeline's memory that several processes can share, laid out in this order. It occupies
+/// whole pages, so that a process can map a segment over them.
 #[repr(C, align(4096))]
 struct SharedPart<E, P, const N: usize, const S: usize> {
     head: P,
@@ -237,8 +237,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     /// Pending claims, which may span more than a ring, must stay far below the flags of a word.
     const RING_IS_COUNTABLE: () = assert!(N <= 1 << 40, "the ring must have at most 1 << 40 slots");
 
-    /// Creates the memory and fills its slots by calls of `event`, first to last. It is built in place, as a
-    /// ring may be larger than any stack.
+    /// Creates the memory and fills its slots, first to last, by calling `event`. It is built in place,
+    /// because a ring may be larger than any stack.
     ///
     /// The `Ring` token proves that the events are `Send`.
     pub(crate) fn new(
@@ -292,8 +292,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
 }
 
 impl<E, P: Publication, const N: usize, const S: usize> SharedPart<E, P, N, S> {
-    /// Writes all of it, with the slots as `event` returns them. If `event` panics, only the events made so
-    /// far have been written, and they are dropped.
+    /// Initializes the whole shared part, with the slots filled by `event`. If `event` panics, only the
+    /// events created so far have been written, and they are dropped.
     ///
     /// # Safety
     /// `place` is valid for writes.
@@ -328,7 +328,7 @@ impl<E, P, const N: usize, const S: usize> Drop for RingMemory<E, P, N, S> {
     }
 }
 
-/// Guard: drops the events made so far if making the next one panics.
+/// Guard: drops the events created so far if creating the next one panics.
 struct Filled<E> {
     ring: *mut E,
     count: usize,
@@ -341,7 +341,7 @@ impl<E> Drop for Filled<E> {
     }
 }
 
-/// A pipeline's memory without its types, as seen from outside.
+/// A pipeline's memory with its types erased, as seen from outside.
 pub trait AnyMemory: Send + Sync {
     fn control(&self) -> &Control;
     fn ring(&self) -> usize;
@@ -355,24 +355,23 @@ pub trait AnyMemory: Send + Sync {
     /// True while producers may still publish.
     fn takes_events(&self) -> bool;
     fn words(&self, word: usize) -> &StageWords;
-    /// What only this process uses of the stage with this word.
+    /// The process-local state of the stage with this word.
     fn local(&self, word: usize) -> &LocalWords;
     /// Signalled when producers publish.
     fn published(&self) -> Signal<'_>;
     /// Signalled when the stage with this word advances.
     fn advanced(&self, word: usize) -> Signal<'_>;
-    /// Wakes those that wait for the stage with this word.
+    /// Wakes everything that waits for the stage with this word.
     fn wake_after(&self, word: usize);
-    /// Stores the stage's final position, and wakes those that wait for it.
+    /// Stores the stage's final position, and wakes its waiters.
     fn end_stage(&self, word: usize, last: i64);
-    /// Tells the other processes of the pipeline, if there are any.
+    /// Notifies the other processes of the pipeline, if there are any.
     fn tell(&self, news: News<'_>);
     /// True if the stage with this word must end because it is being removed.
     fn leaves(&self, word: usize) -> bool;
-    /// Closes the stream: no more events are taken, and published ones are still handled.
+    /// Closes the stream: no more events are accepted, but published events are still handled.
     fn close(&self);
-    /// Halts the pipeline: no more events are taken, and none is handled once each stage has finished its
-    /// batch.
+    /// Halts the pipeline: no more events are accepted, and each stage stops after its current batch.
     fn halt(&self);
     /// Called when a stage, worker or poller has ended and touches no event any more.
     fn leave(&self);
@@ -468,9 +467,9 @@ impl<M: Memory> AnyMemory for M {
         let news = control.advance(State::Halted);
         self.head().halt();
         for stage in self.stages() {
-            // The stage itself may overwrite this; its own upstream then tells it. Later stages learn of the
-            // halt sooner this way. Release: a producer that is refused because of it sees the state that
-            // says why.
+            // The stage itself may overwrite this flag, in which case it sees the halt in its upstream's
+            // word. Setting it here lets downstream stages see the halt sooner. Release: a producer that is
+            // rejected because of the flag sees the state that gives the reason.
             stage.word.fetch_or(HALT, Ordering::Release);
         }
         wake_all(self);
@@ -486,8 +485,8 @@ impl<M: Memory> AnyMemory for M {
     }
 }
 
-/// Makes the stream begin at this sequence, before anybody else has the memory. It lets tests reach sequences
-/// that would take years.
+/// Makes the stream begin at this sequence, before the memory is shared. It lets tests use sequences that
+/// would take years to reach.
 pub(crate) fn begin_at<M: Memory>(memory: &M, first: Sequence) {
     let first = first.clamp(0, LAST);
     memory.head().begin_at(first);
@@ -503,7 +502,7 @@ pub(crate) fn wake_all<M: Memory>(memory: &M) {
 impl StageWords {
     /// Stores the stage's final position.
     fn end(&self, word: i64) {
-        // Release: pairs with the loads of later stages, which see this stage's writes up to its end.
+        // Release: pairs with the loads of downstream stages, which see this stage's writes up to its end.
         self.word.store(word | END, Ordering::Release);
     }
 
@@ -516,7 +515,8 @@ impl StageWords {
     }
 }
 
-/// Ends the pipeline with a failure: earlier stages drain, and later stages end where the failed one did.
+/// Ends the pipeline with a failure: upstream stages drain, and downstream stages stop where the failed stage
+/// did.
 pub(crate) fn fail(memory: &dyn AnyMemory, failure: Failure) {
     let control = memory.control();
     control.record(failure.clone());

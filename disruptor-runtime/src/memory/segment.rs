@@ -1,8 +1,8 @@
-//! A memory whose shared part lies in a segment, a file that several processes map.
+//! Pipeline memory whose shared part is stored in a segment: a file that several processes map.
 //!
-//! The memory is allocated as always. Then the segment is mapped over the pages of the shared part. So the
-//! loops find everything at the same offsets as in a pipeline of one process, and their code is the same.
-//! Before the memory is freed, ordinary pages replace those of the segment.
+//! The memory is allocated as usual, and the segment is then mapped over the pages of the shared part. The
+//! loops therefore find everything at the same offsets as in a single-process pipeline, and compile to the
+//! same code. Before the memory is freed, ordinary pages replace the segment's pages.
 
 use std::io;
 use std::mem::{ManuallyDrop, offset_of};
@@ -20,7 +20,7 @@ use crate::sync::{Arc, Ordering};
 use crate::type_tokens::Ring;
 
 impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
-    /// Where the parts of the shared memory lie.
+    /// The layout of the shared memory.
     pub(crate) const LAYOUT: Layout = Layout {
         bytes: size_of::<SharedPart<E, P, N, S>>(),
         stages: offset_of!(SharedPart<E, P, N, S>, stages),
@@ -30,8 +30,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
         mark_words: N.div_ceil(64),
     };
 
-    /// Creates the memory with its shared part in this segment. Fills the slots by calls of `event` if the
-    /// segment is new.
+    /// Creates the memory with its shared part in this segment. If the segment is new, fills the slots by
+    /// calling `event`.
     ///
     /// # Safety
     /// The segment was made for this type. Bytes that another process has written to the slots are valid
@@ -46,7 +46,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
             let () = Self::RING_IS_A_POWER_OF_TWO;
             let () = Self::RING_IS_COUNTABLE;
         }
-        // After an error or a panic, it isn't known which pages the allocation has. It is never freed then.
+        // After an error or a panic, it isn't known which pages back the allocation, so in that case it is
+        // never freed.
         let mut core = ManuallyDrop::new(Arc::<Self>::new_uninit());
         let place = Arc::get_mut(&mut core).expect("nobody else has it yet").as_mut_ptr();
         // SAFETY: `place` is valid for writes of a whole `RingMemory`. The shared part fills whole pages, and
@@ -70,7 +71,7 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
 }
 
 impl<E, P, const N: usize, const S: usize> RingMemory<E, P, N, S> {
-    /// Gives the shared part ordinary pages again, if it lies in a segment.
+    /// Maps ordinary pages over the shared part again, if it is stored in a segment.
     pub(super) fn leave_segment(&mut self) {
         let Some(segment) = &self.cold.segment else { return };
         // SAFETY: these are the pages that `in_segment` has mapped. Nobody uses them any more, and the fields
@@ -84,9 +85,9 @@ impl<E, P, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     }
 }
 
-/// Returns the first failure in any process, if other processes use the pipeline. This one may not have been
-/// told yet, although it sees that a stage has ended.
-pub(crate) fn learn_failure(memory: &dyn AnyMemory) -> Option<Failure> {
+/// Returns the first failure in any process, if other processes use the pipeline. This process may see that a
+/// stage has ended before it has been notified of the failure.
+pub(crate) fn shared_failure(memory: &dyn AnyMemory) -> Option<Failure> {
     let (text, error) = memory.segment()?.failure()?;
     let FailureText { stage, sequence, thread, panic, cause } = text;
     let rows = memory.control().stage_list.rows();

@@ -53,7 +53,7 @@ fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
     });
 }
 
-/// The first stage looks for gaps and tells the second one, which doesn't look.
+/// The first stage checks for gaps and reports them to the second stage, which doesn't check by itself.
 #[test]
 fn stages_omit_a_gap_and_are_woken_by_it() {
     check(1, || {

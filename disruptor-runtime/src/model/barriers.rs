@@ -1,4 +1,4 @@
-//! Barriers of one earlier stage and of several, and producers with several gates.
+//! Barriers with one upstream stage and with several, and producers with several gates.
 //!
 //! In each model one stage writes and others read, so a stage that runs too early, or doesn't see the writes,
 //! is a data race.
@@ -34,9 +34,9 @@ fn a_stage_sees_the_writes_of_the_stage_before_it() {
     });
 }
 
-/// Two stages run side by side, and the producer reuses a slot when both have handled it. This model allows
-/// no preemption: with one the search takes minutes (`LOOM_MAX_PREEMPTIONS=1`), and a missing gate is found
-/// without.
+/// Two stages run in parallel, and the producer reuses a slot when both have handled it. This model allows no
+/// preemption: with one preemption the search takes minutes (`LOOM_MAX_PREEMPTIONS=1`), and a missing gate is
+/// found without any.
 #[test]
 fn the_producer_waits_for_both_of_its_gates() {
     check(0, || {

@@ -1,9 +1,9 @@
-//! Pipelines of several processes: no wake-up is lost, also if the process that should send it dies, and what
-//! follows a death keeps the order on each slot.
+//! Multi-process pipelines: no wake-up is lost, even if the process that should send it dies, and recovery
+//! from a death preserves the order of accesses to each slot.
 //!
-//! Bounds: those of `blocking`. The model's memory believes that it lies in a segment, so that its signals
-//! take the paths for several processes. The threads of the model play the processes. Instead of the kernel's
-//! futex there is a lock, under which a thread compares the count and goes to sleep.
+//! Bounds: the same as in `blocking`. The model's memory pretends to be in a segment, so that its signals
+//! take the multi-process paths. The model's threads stand in for the processes. A lock stands in for the
+//! kernel's futex: a thread compares the count and goes to sleep while holding it.
 
 use std::io;
 
@@ -140,7 +140,7 @@ fn a_stage_omits_what_dead_producers_have_not_published() {
     });
 }
 
-/// The process of the first stage has died. A thread of another one passes the events on, and wakes the
+/// The process of the first stage has died. A thread of another process passes the events on, and wakes the
 /// second stage.
 #[test]
 fn a_skipped_stage_passes_on_every_event() {

@@ -1,15 +1,15 @@
 //! Parking and waking: no wake-up is lost.
 //!
-//! The waits park after their first failed poll, so only a wake-up lets them go on. After a lost one a thread
-//! waits for ever, which loom reports. Time doesn't pass in a model, so no limit ends a wait.
+//! The wait strategies park after their first failed poll, so only a wake-up lets them continue. After a lost
+//! wake-up a thread waits forever, which loom reports. Time doesn't pass in a model, so no wait times out.
 //!
 //! Bounds: a ring of two, two or three events, and each edge on which a thread can park: from producer to
 //! stage, from stage to stage, and from stage to producer. The protocol of an edge has one waking and one
 //! parking thread; a fan-in waits for its two words one after the other. `LiteBlocking` uses fences on both
 //! sides here, because a model can't contain the kernel's fence; `asymmetric` has a test of that.
 //!
-//! A dozing stage relies on time: a publication that it misses is visible when it polls again. The models
-//! can't contain that, so they have no case in which only time orders the two.
+//! A dozing stage relies on time: a publication that it misses is visible by the time it polls again. The
+//! models can't express that, so they have no case in which only time orders the publication and the poll.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -89,7 +89,7 @@ fn several_producers_wake_the_stage() {
     });
 }
 
-/// Parks at its first fruitless poll, as the default wait does after a long idle time.
+/// Parks at its first empty poll, as the default wait strategy does after a long idle time.
 struct Dozing;
 
 impl Wait for Dozing {
@@ -101,7 +101,7 @@ impl Wait for Dozing {
     }
 }
 
-/// The producer lives on, and publishes nothing else that could wake the thread.
+/// The producer stays alive, and publishes nothing else that could wake the thread.
 #[test]
 fn claim_wakes_a_thread_that_dozes() {
     check(3, || {

@@ -1,8 +1,8 @@
-//! Built pipelines: pollers that are dropped and stages that are added and removed while events flow.
+//! Built pipelines: pollers that are dropped and stages that are added and removed while the pipeline runs.
 //!
 //! These models use the public interface. Bounds: a ring of two, three events, and two stages or pollers of
 //! which one leaves or is added; the start of the pipeline isn't searched. All waits park, so a wake-up that
-//! goes to the wrong place leaves a thread that waits for ever.
+//! goes to the wrong place leaves a thread that waits forever.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::dynamic::{Builder, OnDrop, Poll, PollError, Poller, Stage};
 use crate::sync::thread;
 use crate::wait::Blocking;
 
-/// A limit that never ends a wait, because time doesn't pass in a model.
-const FOR_EVER: Duration = Duration::from_secs(1 << 32);
+/// A timeout that never expires, because time doesn't pass in a model.
+const FOREVER: Duration = Duration::from_secs(1 << 32);
 
 fn parks() -> Blocking {
     Blocking::after(0)
@@ -28,7 +28,7 @@ fn builder() -> Builder<Event> {
 fn poll(poller: &mut Poller<Event>, most: usize) -> Vec<u64> {
     let mut seen = Vec::new();
     while seen.len() < most {
-        match poller.poll_within(FOR_EVER, |event, _, _| seen.push(event.get())) {
+        match poller.poll_within(FOREVER, |event, _, _| seen.push(event.get())) {
             Ok(Poll::Handled(_)) => {}
             Ok(nothing) => panic!("{nothing:?}: time has passed"),
             Err(PollError::Closed(_)) => break,
@@ -38,8 +38,8 @@ fn poll(poller: &mut Poller<Event>, most: usize) -> Vec<u64> {
     seen
 }
 
-/// The producer waits for two pollers. One is dropped before it has handled an event, and the producer goes
-/// on with the other.
+/// The producer waits for two pollers. One is dropped before it has handled an event, and the producer
+/// continues with the other.
 #[test]
 fn a_released_poller_does_not_hold_back_the_producer() {
     check(1, || {
@@ -158,7 +158,7 @@ fn a_removed_stage_does_not_hold_back_the_producer() {
     });
 }
 
-/// The stage is parked or about to park, and no event comes that could wake it.
+/// The stage is parked or about to park, and no event arrives that could wake it.
 #[test]
 fn an_idle_stage_can_be_removed() {
     check(2, || {

@@ -1,5 +1,5 @@
-//! Pollers of declared pipelines that are dropped while events flow: later stages, which have barriers of
-//! their own for this, and the producers go on.
+//! Pollers of declared pipelines that are dropped while the pipeline runs. The producers and the downstream
+//! stages, which have special barriers for this case, continue.
 //!
 //! Bounds: a ring of two, and one poller that handles at most one event before it is dropped, with a stage
 //! before, after or beside it. One producer has up to four events, two have up to five. Stages after the
@@ -27,10 +27,10 @@ fn parks() -> Blocking {
     Blocking::after(0)
 }
 
-/// A limit that never ends a wait, because time doesn't pass in a model.
-const FOR_EVER: Duration = Duration::from_secs(1 << 32);
+/// A timeout that never expires, because time doesn't pass in a model.
+const FOREVER: Duration = Duration::from_secs(1 << 32);
 
-/// Starts a thread that handles one event, if one comes, and drops the poller.
+/// Starts a thread that handles one event, if one arrives, and drops the poller.
 fn polls_one<P, B, W, const STAGES: usize>(mut poller: Polled<P, B, W, STAGES>) -> Running
 where
     P: Publication + 'static,
@@ -39,7 +39,7 @@ where
 {
     thread::spawn(move || {
         let mut seen = Vec::new();
-        match poller.take(1).poll_within(FOR_EVER, |event, _, _| seen.push(event.get())) {
+        match poller.take(1).poll_within(FOREVER, |event, _, _| seen.push(event.get())) {
             Ok(_) | Err(PollError::Closed(_)) => seen,
             Err(error) => panic!("{error}"),
         }
@@ -127,8 +127,8 @@ fn producers_without_stages_do_not_write_to_the_same_slot() {
     });
 }
 
-/// One producer is interrupted after it has read the published sequence and before it stores that, and
-/// meanwhile the other goes around the ring.
+/// One producer is preempted between reading the published sequence and storing it, while the other goes
+/// around the ring.
 #[test]
 fn the_known_published_sequence_never_decreases() {
     check(1, || {
@@ -257,7 +257,7 @@ fn a_producer_waits_for_the_stage_before_a_released_poller() {
     });
 }
 
-/// Either the poller has seen the gap or the later stage sees it itself.
+/// Either the poller has seen the gap or the downstream stage sees it itself.
 #[test]
 fn stages_after_a_released_poller_omit_gaps() {
     check(1, || {
@@ -275,7 +275,7 @@ fn stages_after_a_released_poller_omit_gaps() {
     });
 }
 
-/// With `OnDrop::End` producers can't publish any more, and later stages get only what the poller has
+/// With `OnDrop::End` producers can't publish any more, and downstream stages get only what the poller has
 /// handled.
 #[test]
 fn a_poller_that_ends_the_pipeline_ends_later_stages_and_the_producer() {

@@ -2,8 +2,8 @@
 //! late, and a poller reads.
 //!
 //! Bounds: a ring of two, one stage or poller, one or two producers, and one thread that ends the pipeline.
-//! An event writes to its cell when it is dropped, so a drop beside any other access is a data race. The
-//! models use fences where the real code waits until earlier stores are visible (`sync::seen_in_time`).
+//! An event writes to its cell when it is dropped, so a drop concurrent with any other access is a data race.
+//! The models use fences where the real code waits until earlier stores are visible (`sync::seen_in_time`).
 
 use disruptor_topology::Topology;
 

@@ -1,5 +1,5 @@
-//! Failing stages: earlier stages handle everything, later ones end where the stage failed, and producers get
-//! the reason.
+//! Failing stages: upstream stages handle everything, downstream stages stop where the stage failed, and
+//! producers get the reason.
 //!
 //! Bounds: a ring of two, two stages, and one or two producers that publish until the pipeline closes. Waits
 //! park, so an end that doesn't wake a thread is found.

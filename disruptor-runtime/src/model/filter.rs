@@ -1,9 +1,9 @@
-//! Withheld events: later stages see all events except those.
+//! Withheld events: downstream stages see all other events, but not these.
 //!
-//! Bounds: one producer, a filter, one or two later stages, a ring of two, and two events. The progress word
-//! for the first event's mark is seen before that of the second, or together with it. With two later stages
-//! the filter runs on the producer's thread, because four threads that yield have too many orders. Waits
-//! yield, because fences would add an order that only the progress words may give.
+//! Bounds: one producer, a filter, one or two downstream stages, a ring of two, and two events. The progress
+//! word for the first event's mark is seen before the second's, or together with it. With two downstream
+//! stages the filter runs on the producer's thread, because four yielding threads have too many
+//! interleavings. Waits yield, because fences would add an ordering that only the progress words may provide.
 
 use super::{Event, Model, check, read, run_stage};
 use crate::barrier::{After, Head};

@@ -1,13 +1,13 @@
-//! Models: parts of the runtime that are small enough for loom to run in every order of their threads, up to
-//! a bound.
+//! Models: parts of the runtime that are small enough for loom to explore every interleaving of their
+//! threads, up to a bound.
 //!
 //! The models use the real code, not copies: the real memory with a ring of two slots, real producers, and
 //! threads that run the real stage loop. Built pipelines are used through the public interface. Only the
-//! start of a pipeline, where threads meet before the first event, isn't searched. Each model states its
-//! bounds; `docs/models.md` has those that all models share.
+//! start of a pipeline, where threads rendezvous before the first event, isn't explored. Each model states
+//! its bounds; `docs/models.md` lists the bounds that all models share.
 //!
-//! The events are cells of loom. A model fails if two threads access a slot without an order between them, or
-//! if a thread waits for ever. A stage catches panics, also those of loom; [`Model::ends_well`] finds them.
+//! The events are loom cells. A model fails if two threads access a slot without an ordering between them, or
+//! if a thread waits forever. A stage catches panics, including loom's; [`Model::ends_well`] detects them.
 
 mod abort;
 mod barriers;
@@ -44,8 +44,8 @@ use crate::wait::{Wait, Waiters, Yielding};
 /// The number of slots in every ring, the smallest with which a batch can wrap.
 const RING: usize = 2;
 
-/// Runs a model in every order of its threads with at most this many preemptions, which are switches from a
-/// thread that could have gone on. `LOOM_MAX_PREEMPTIONS` overrides the number.
+/// Runs a model in every interleaving of its threads with at most this many preemptions (switches away from a
+/// thread that could have continued). `LOOM_MAX_PREEMPTIONS` overrides the number.
 fn check(preemptions: usize, model: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = builder.preemption_bound.or(Some(preemptions));
@@ -133,7 +133,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         unsafe { Producer::new(Arc::clone(&self.0), G::default(), wait) }
     }
 
-    /// Returns a producer that yields while it waits, before first stages that do the same.
+    /// Returns a producer that yields while it waits, for a pipeline whose first stages also yield.
     fn yielding<G>(&self) -> Producing<P, G, Yielding, Yielding, STAGES>
     where
         G: Barrier<RingMemory<Event, P, RING, STAGES>> + Default,
@@ -150,7 +150,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         self.handles::<B, F, _>(word, wait, |_| ())
     }
 
-    /// Does the same, and passes each value to `handle`, which may fail, release or withhold it.
+    /// Like `reads`, but also passes each value to `handle`, which may fail, release or withhold it.
     fn handles<B, F: Waiters, R: crate::stage::Outcome>(
         &self,
         word: usize,
@@ -205,7 +205,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         self.0.control().failure()
     }
 
-    /// Asserts that no stage has failed, neither by itself nor because loom found an error on its thread.
+    /// Asserts that no stage has failed, either by itself or because loom found an error on its thread.
     fn ends_well(&self) {
         assert!(self.failure().is_none(), "{:?}", self.failure());
     }

@@ -48,8 +48,8 @@ fn a_refused_try_publish_leaves_no_gap() {
     });
 }
 
-/// If a stage went on earlier, a late stamp could pass for that of another producer's later event in the same
-/// slot.
+/// If a stage continued any earlier, a late stamp could be mistaken for the stamp of another producer's later
+/// event in the same slot.
 #[test]
 fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     check(2, || {

@@ -1,5 +1,5 @@
-//! Early release: a handler releases a part of its batch, and later stages or the producer use it during the
-//! batch.
+//! Early release: a handler releases part of its batch, and downstream stages or the producer use those slots
+//! before the batch ends.
 //!
 //! Bounds: a ring of two, three events, and one stage that releases every event at once, followed by the
 //! producer or by a stage that writes.

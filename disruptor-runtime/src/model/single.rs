@@ -1,8 +1,8 @@
 //! One producer: claim, publish, wrap around.
 //!
 //! Bounds: two threads, a ring of two and four events. Both slots are reused while the stage may be at any
-//! event: once after the producer has read the gates, and once from what it remembers of them. A fifth event
-//! would repeat the third. Waits yield, so that no fence except those of the progress words helps.
+//! event: once after the producer has read the gates, and once based on its cached limit. A fifth event would
+//! repeat the third. Waits yield, so that only the progress words provide ordering.
 
 use super::{Model, check, read};
 use crate::Batch;
@@ -45,7 +45,7 @@ fn a_batch_is_published_as_a_whole() {
     });
 }
 
-/// `try_publish` fails until the stage has handled the slot's last event, but not for ever.
+/// `try_publish` fails until the stage has handled the slot's last event, but not forever.
 #[test]
 fn try_publish_succeeds_once_the_stage_has_freed_a_slot() {
     check(3, || {

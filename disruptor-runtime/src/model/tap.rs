@@ -1,7 +1,7 @@
-//! Taps and observers: no copy is torn, none is missed without notice, and no wake-up is lost.
+//! Taps and observers: no copied event is torn, none is missed unnoticed, and no wake-up is lost.
 //!
-//! Bounds: one observer, two slots, and at most four copies of one word. The tap never loses patience, and
-//! its process doesn't die; tests with real processes cover both.
+//! Bounds: one observer, two slots, and at most four copies of one word. The tap never times out, and its
+//! process doesn't die; tests with real processes cover both cases.
 
 use std::time::Duration;
 

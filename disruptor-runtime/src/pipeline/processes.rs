@@ -33,7 +33,7 @@ where
     P: Publication + 'static,
     W: Wait,
 {
-    /// Where the parts of the memory lie that processes share.
+    /// The layout of the memory that processes share.
     #[doc(hidden)]
     pub const LAYOUT: Layout = RingMemory::<E, P, N, COUNT>::LAYOUT;
 
@@ -50,7 +50,7 @@ where
         wanted: Wanted,
     ) -> Result<Placed<S, I, E, P, W, N, COUNT>, PlaceError> {
         const { assert!(!needs_drop::<E>() && !needs_drop::<P>(), "what processes share has no destructor") };
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         let memory = unsafe { RingMemory::in_segment(self.ring, Self::TOPOLOGY, &mut self.event, segment)? };
         wait::prepare::<W>();
         asymmetric::register_between_processes();
@@ -64,7 +64,7 @@ where
         let Self { event, wait, overflow, settings, .. } = self;
         let tasks = plan.into_tasks(&settings, &mut warnings)?;
         if settings.huge_pages {
-            let reason = "the ring lies in a file that several processes share".to_owned();
+            let reason = "the ring is in a file that several processes share".to_owned();
             warnings.push(Warning::HugePagesRefused { reason });
         }
         let plan = RunPlan::new(&*memory, &tasks, None, warnings);
@@ -78,7 +78,7 @@ pub enum PlaceError {
     /// The segment can't be mapped.
     #[error(transparent)]
     Segment(#[from] io::Error),
-    /// The stages can't run as they are placed.
+    /// The stages can't run with this placement.
     #[error(transparent)]
     Spawn(#[from] SpawnError),
 }
@@ -142,14 +142,14 @@ where
         })
     }
 
-    /// Writes down how this process runs each part, for later processes to compare. Call this only while no
-    /// other process has the segment.
+    /// Records how this process runs the producer and each stage, for later processes to compare. Call this
+    /// only while no other process has the segment open.
     pub fn note_roles(&self) {
         let notes = Notes::of(&*self.memory);
         self.roles.iter().for_each(|(word, role)| notes.set_role(*word, *role));
     }
 
-    /// Returns a handle for the thread that keeps this process in step with the others.
+    /// Returns a handle for the thread that keeps this process in sync with the others.
     pub fn member(&self) -> Member {
         Member::new(Arc::clone(&self.memory) as _)
     }
@@ -189,8 +189,8 @@ where
         });
     }
 
-    /// Starts the stages of this process, and returns the producer. If there was another one before, in a
-    /// process that has died, this one goes on after the last event that it published.
+    /// Starts the stages of this process, and returns the producer. If an earlier producer's process has
+    /// died, the new producer resumes after the last event that the old one published.
     ///
     /// # Safety
     /// No other process runs any of these stages, or has a producer.
@@ -216,7 +216,7 @@ fn start<M: Memory + 'static, H>(
     plan: RunPlan,
 ) -> Result<Running<H>, SpawnError> {
     memory.control().join();
-    // The process before this one may have died unnoticed, between moving a word and waking its readers. And
+    // The previous process may have died unnoticed, between advancing a word and waking its readers, and
     // `take_over` wakes nobody.
     memory.signals(&mut |signal| signal.wake_anyway());
     // A join also waits for the stages of other processes.
@@ -226,7 +226,7 @@ fn start<M: Memory + 'static, H>(
     let running = Running::new(Arc::clone(&memory) as _, threads, collect);
     if let Err(error) = started {
         elsewhere.iter().for_each(|word| stage_ended(&*memory, *word));
-        // The pipeline goes on in the other processes.
+        // The pipeline keeps running in the other processes.
         drop(running.attached());
         return Err(error);
     }

@@ -5,7 +5,7 @@ use super::machine::{Core, Machine};
 /// The chosen cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Choice {
-    /// One core for each thread to pin, as far as there are enough.
+    /// One core for each thread to pin, as long as there are enough.
     pub(crate) cores: Vec<usize>,
     /// Where the other threads may run: the free cores without the producer's, or all usable ones if none is
     /// free. Isolated cores are left out, as the scheduler doesn't balance threads there.
@@ -20,7 +20,7 @@ pub(crate) struct Choice {
 /// 1. a core whose hardware the producer doesn't share;
 /// 2. an isolated core;
 /// 3. the first hardware thread of a core, before its siblings;
-/// 4. the producer's memory node, then its last-level cache;
+/// 4. the producer's NUMA node, then its last-level cache;
 /// 5. by node, cache and number, so that consecutive stages are near each other.
 pub(crate) fn choose(
     machine: &Machine,
@@ -61,9 +61,9 @@ pub(crate) fn choose(
     Choice { cores, shared: if left.is_empty() { common } else { left } }
 }
 
-/// Limits the `usable` cores to the number that a quota of processor time allows: the producer's core, the
-/// `taken` ones, and the best of the others. Threads on more cores would use up the quota early, and the
-/// system would then stop all of them for a while.
+/// Limits the `usable` cores to the number that a CPU quota allows: the producer's core, the `taken` cores,
+/// and the best of the others. Threads on more cores would use up the quota early, and the kernel would then
+/// throttle all of them.
 pub(crate) fn within_quota(
     quota: usize,
     machine: &Machine,

@@ -1,6 +1,6 @@
-//! Lists of cores in the format of Linux.
+//! Lists of cores in Linux's CPU list format.
 
-/// Parses a list such as `0-3,8,10-11`, in its order. Returns `None` if it is invalid.
+/// Parses a list such as `0-3,8,10-11`, preserving its order. Returns `None` if it is invalid.
 #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
 pub(super) fn parse(list: &str) -> Option<Vec<usize>> {
     let mut cores = Vec::new();

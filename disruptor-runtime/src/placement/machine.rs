@@ -9,7 +9,7 @@ use super::list::parse;
 /// The directory in which Linux describes its cores.
 const SYS: &str = "/sys";
 
-/// Returns the cores that are switched on, whether or not this process may use them.
+/// Returns the online cores, whether or not this process may use them.
 ///
 /// Reads `/sys`, because the affinity of the calling thread shows only the cores that this thread may use.
 /// For a pinned thread that is a single one.
@@ -19,7 +19,7 @@ pub(crate) fn cores() -> Vec<usize> {
     })
 }
 
-/// A core as the system counts them. If a core runs two hardware threads, each counts as one.
+/// A logical core, as the OS counts them: each hardware thread of a physical core counts as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Core {
     /// The core's number.
@@ -28,27 +28,27 @@ pub(crate) struct Core {
     pub(crate) physical: usize,
     /// The lowest number of the cores that share its last-level cache.
     pub(crate) cache: usize,
-    /// Its memory node.
+    /// Its NUMA node.
     pub(crate) node: usize,
-    /// True if the scheduler runs only threads here that request this core.
+    /// True if the scheduler runs a thread here only if the thread asks for this core.
     pub(crate) isolated: bool,
 }
 
-/// The cores that are switched on, ordered by number.
+/// The online cores, ordered by number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Machine {
     pub(crate) cores: Vec<Core>,
 }
 
 impl Machine {
-    /// Describes this machine. If the system gives no description, all cores count as equal.
+    /// Describes this machine. If the OS provides no description, all cores are treated as equal.
     pub(crate) fn this() -> Self {
         let read = Self::read(Path::new(SYS));
         if read.cores.is_empty() { Self::plain(cores()) } else { read }
     }
 
-    /// Reads the description in this directory. Where it has gaps, a core counts as a physical core, with one
-    /// cache and one node for all.
+    /// Reads the description in this directory. Where information is missing, each core is treated as a
+    /// physical core, and all share one cache and one node.
     pub(crate) fn read(sys: &Path) -> Self {
         let mut machine = Self::plain(online(sys).unwrap_or_default());
         let isolated = list(&sys.join("devices/system/cpu/isolated")).unwrap_or_default();
@@ -87,7 +87,7 @@ fn online(sys: &Path) -> Option<Vec<usize>> {
     list(&sys.join("devices/system/cpu/online")).filter(|cores| !cores.is_empty())
 }
 
-/// Returns the cores that share this core's highest cache.
+/// Returns the cores that share this core's last-level cache.
 fn last_cache(core: &Path) -> Option<Vec<usize>> {
     let mut best: Option<(u32, Vec<usize>)> = None;
     for entry in fs::read_dir(core.join("cache")).ok()?.filter_map(Result::ok) {

@@ -1,9 +1,9 @@
-//! Where threads run that don't belong to a pipeline, such as those that poll it.
+//! CPU affinity and priority for threads that don't belong to a pipeline, such as threads that poll it.
 
 use super::{Placement, choose_cores, cores};
 use crate::placement::PRIORITIES;
 
-/// Where a thread of your own runs: on a core, with a real-time priority, or both.
+/// How one of your own threads runs: pinned to a core, with a real-time priority, or both.
 ///
 /// ```
 /// use disruptor_runtime::ThreadPlace;
@@ -20,14 +20,14 @@ use crate::placement::PRIORITIES;
 #[derive(Clone, Debug, Default)]
 pub struct ThreadPlace(Placement);
 
-/// Why a thread can't run where it should.
+/// Why a thread's core or priority can't be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlaceError {
-    /// This machine doesn't have the core, or has switched it off.
+    /// The core doesn't exist on this machine, or is offline.
     #[error("there is no core {core}: the cores of this machine are {cores:?}")]
     NoSuchCore {
-        /// The core that was named.
+        /// The requested core.
         core: usize,
         /// The cores of this machine.
         cores: Vec<usize>,
@@ -35,27 +35,27 @@ pub enum PlaceError {
     /// The priority is invalid.
     #[error("there is no real-time priority {priority}: choose one from 1 to 99")]
     NoSuchPriority {
-        /// The priority that was named.
+        /// The requested priority.
         priority: u8,
     },
-    /// The system refused the core.
+    /// The OS refused the core.
     #[error(
         "the system refused core {core}: check which cores this process may use (`taskset -cp $$`, the \
          container's cpuset)"
     )]
     CoreRefused {
-        /// The core that was named.
+        /// The requested core.
         core: usize,
     },
-    /// The system refused the priority.
+    /// The OS refused the priority.
     #[error(
         "the system refused the real-time priority {priority} ({reason}): allow it with `ulimit -r` or the \
          capability CAP_SYS_NICE"
     )]
     PriorityRefused {
-        /// The priority that was named.
+        /// The requested priority.
         priority: u8,
-        /// The system's error.
+        /// The OS error.
         reason: String,
     },
 }
@@ -94,10 +94,11 @@ impl ThreadPlace {
         choose_cores(&mut threads, &mut Vec::new());
     }
 
-    /// Moves the calling thread to its place.
+    /// Applies the core and the priority to the calling thread.
     ///
     /// # Errors
-    /// Returns [`PlaceError::CoreRefused`] for a core that was named, and [`PlaceError::PriorityRefused`].
+    /// Returns [`PlaceError::CoreRefused`] if the OS refuses an explicitly requested core, and
+    /// [`PlaceError::PriorityRefused`] if it refuses the priority.
     pub fn apply(&self) -> Result<(), PlaceError> {
         let placed = self.0.apply();
         match (self.0.core, self.0.priority, placed.priority_error) {

@@ -1,4 +1,4 @@
-//! Huge pages for the ring, which need fewer entries in the processor's page table.
+//! Huge pages for the ring, which need fewer TLB entries.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ impl HugePages {
         self.before_writing_all(place, 1);
     }
 
-    /// Does the same for memory with several values.
+    /// Like `before_writing`, for memory that holds several values.
     pub(crate) fn before_writing_all<T>(&mut self, place: *mut T, count: usize) {
         if self.wanted {
             match system::advise(place.addr(), size_of::<T>() * count) {
@@ -86,16 +86,16 @@ mod system {
     use std::io;
     use std::ops::Range;
 
-    const ABOUT: &str = "/sys/kernel/mm/transparent_hugepage";
+    const THP_DIRECTORY: &str = "/sys/kernel/mm/transparent_hugepage";
 
     pub(super) fn advise(start: usize, length: usize) -> Result<Range<usize>, String> {
-        let about = |file: &str| fs::read_to_string(format!("{ABOUT}/{file}"));
+        let about = |file: &str| fs::read_to_string(format!("{THP_DIRECTORY}/{file}"));
         let page = about("hpage_pmd_size").ok().and_then(|size| size.trim().parse::<usize>().ok());
         let Some(page) = page.filter(|page| page.is_power_of_two()) else {
-            return Err(format!("this kernel does not support them ({ABOUT} is missing)"));
+            return Err(format!("this kernel does not support them ({THP_DIRECTORY} is missing)"));
         };
         if about("enabled").is_ok_and(|enabled| enabled.contains("[never]")) {
-            return Err(format!("they are switched off: write `madvise` to {ABOUT}/enabled"));
+            return Err(format!("they are switched off: write `madvise` to {THP_DIRECTORY}/enabled"));
         }
         let range = super::whole_pages(start, length, page);
         if range.is_empty() {

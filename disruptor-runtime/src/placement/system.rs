@@ -1,4 +1,4 @@
-//! Asks the system about threads: which cores they may use, where they run, and with which priority.
+//! Queries the OS about threads: which cores they may use, where they run, and with which priority.
 
 use std::io;
 
@@ -7,40 +7,40 @@ use core_affinity::CoreId;
 use super::machine::Machine;
 use crate::sync::process::thread;
 
-/// The size of the system's core sets. `core_affinity` panics beyond it.
-const MOST_CORES: usize = 1024;
+/// The size of the OS's CPU sets. `core_affinity` panics beyond it.
+const MAX_CORES: usize = 1024;
 
-/// Whether the system can pin threads. Apple's systems can't: they only accept a hint about which threads
-/// share a cache.
+/// Whether the OS can pin threads. Apple's systems can't: they only accept a hint about which threads share a
+/// cache.
 pub(crate) const PINS: bool = cfg!(not(target_vendor = "apple"));
 
-/// Pins the calling thread to a core. Returns false if the system refuses.
+/// Pins the calling thread to a core. Returns false if the OS refuses.
 pub(crate) fn pin(core: usize) -> bool {
-    core < MOST_CORES && core_affinity::set_for_current(CoreId { id: core })
+    core < MAX_CORES && core_affinity::set_for_current(CoreId { id: core })
 }
 
-/// The cores that this process may use, as far as the system tells.
+/// The cores that this process may use, as far as the OS reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allowed {
     /// The cores that the calling thread may use.
     pub(crate) mask: Option<Vec<usize>>,
-    /// The cores that threads of this process can be pinned to, as the container or group allows.
+    /// The cores that the container or cgroup lets threads of this process be pinned to.
     pub(crate) reachable: Option<Vec<usize>>,
-    /// The number of cores that the container's quota of processor time allows, if it is below that of the
-    /// reachable ones.
+    /// The number of cores that the container's CPU quota allows, if that is less than the number of
+    /// reachable cores.
     pub(crate) quota: Option<usize>,
 }
 
 impl Allowed {
-    /// Asks the system about the calling thread.
+    /// Queries the OS about the calling thread.
     pub(crate) fn now() -> Self {
         let (reachable, quota) = reachable();
         Self { mask: mask(), reachable, quota }
     }
 
-    /// Returns the cores that threads may get: those that the calling thread may use, and isolated cores,
-    /// which are in a thread's mask only on request. If the calling thread may use a single core, it is
-    /// probably pinned, and its mask is ignored.
+    /// Returns the cores that can be assigned to threads: the cores in the calling thread's mask, and
+    /// isolated cores, which are in a thread's mask only on request. If the mask has a single core, the
+    /// calling thread is probably pinned, and its mask is ignored.
     pub(crate) fn usable(&self, machine: &Machine) -> Vec<usize> {
         let reachable = |core: &usize| self.reachable.as_ref().is_none_or(|cores| cores.contains(core));
         let mask = self.mask.as_ref().filter(|mask| mask.len() > 1);
@@ -60,16 +60,16 @@ impl Allowed {
 }
 
 /// Returns the reachable cores, and the quota if there is one. Starts a thread that requests every core and
-/// then reads what it got, so this works for all kinds of groups and containers.
+/// then reads back its mask, which works for all kinds of cgroups and containers.
 fn reachable() -> (Option<Vec<usize>>, Option<usize>) {
-    let all: Vec<_> = (0..MOST_CORES).collect();
+    let all: Vec<_> = (0..MAX_CORES).collect();
     let ask = thread::Builder::new().name("cores".into()).spawn(move || {
         if !set_mask(&all) {
             return (None, None);
         }
         let reachable = mask();
-        // The standard library takes the lower one of the thread's cores and the quota of the process's
-        // cgroups, versions 1 and 2.
+        // The standard library returns the lower of the thread's core count and the process's cgroup quota
+        // (v1 or v2).
         let enough_for = thread::available_parallelism().map(usize::from).ok();
         let quota = enough_for.filter(|quota| reachable.as_ref().is_some_and(|cores| *quota < cores.len()));
         (reachable, quota)
@@ -79,7 +79,7 @@ fn reachable() -> (Option<Vec<usize>>, Option<usize>) {
 
 #[cfg(target_os = "linux")]
 mod linux {
-    use super::{MOST_CORES, io};
+    use super::{MAX_CORES, io};
 
     fn zeroed() -> libc::cpu_set_t {
         // SAFETY: a set of cores is an array of integers, and all zeros is the empty set.
@@ -93,12 +93,12 @@ mod linux {
             return None;
         }
         // SAFETY: the core is below the size of the set.
-        Some((0..MOST_CORES).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
+        Some((0..MAX_CORES).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
     }
 
     pub(crate) fn set_mask(cores: &[usize]) -> bool {
         let mut set = zeroed();
-        for core in cores.iter().filter(|core| **core < MOST_CORES) {
+        for core in cores.iter().filter(|core| **core < MAX_CORES) {
             // SAFETY: the core is below the size of the set.
             unsafe { libc::CPU_SET(*core, &mut set) };
         }
@@ -157,7 +157,7 @@ pub(crate) fn mask() -> Option<Vec<usize>> {
     here::mask()
 }
 
-/// Lets the calling thread run only on these cores. Returns false if the system refuses.
+/// Restricts the calling thread to these cores. Returns false if the OS refuses.
 pub(crate) fn set_mask(cores: &[usize]) -> bool {
     here::set_mask(cores)
 }

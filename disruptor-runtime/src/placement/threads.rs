@@ -1,10 +1,10 @@
-//! Where each thread of a pipeline must run, and where it runs in fact.
+//! Where each thread of a pipeline should run, and where it actually runs.
 
 use super::{Allowed, Machine, PINS, choose, current_core, make_real_time, pin, set_mask, within_quota};
 use crate::run_plan::{Scheduling, Warning};
 use crate::sync::Arc;
 
-/// The settings of a pipeline that concern the system: cores, priority, pages and stacks.
+/// The OS-level settings of a pipeline: cores, priority, pages and stacks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SystemSettings {
     pub(crate) cores: Cores,
@@ -33,7 +33,7 @@ pub(crate) enum Cores {
 pub(crate) struct Placement {
     /// The core to pin it to.
     pub(crate) core: Option<usize>,
-    /// True if the user has named this core: the pipeline doesn't start without it.
+    /// True if the user requested this core, so the pipeline doesn't start without it.
     pub(crate) required: bool,
     /// The cores that the thread may use if it isn't pinned. `None` means the same as for the thread that
     /// starts it.
@@ -46,9 +46,9 @@ pub(crate) struct Placement {
 pub(crate) struct Placed {
     pub(crate) core: Option<usize>,
     pub(crate) scheduling: Scheduling,
-    /// True if the system refused the core.
+    /// True if the OS refused the core.
     pub(crate) refused: bool,
-    /// Why the system refused the real-time priority, if it did.
+    /// Why the OS refused the real-time priority, if it did.
     pub(crate) priority_error: Option<String>,
 }
 
@@ -57,7 +57,7 @@ impl Placement {
     pub(crate) fn apply(&self) -> Placed {
         let core = self.core.filter(|core| pin(*core));
         if let (None, Some(shared)) = (core, &self.shared) {
-            // If the system refuses, the thread keeps the cores of its starter.
+            // If the OS refuses, the thread keeps the affinity that it inherited.
             set_mask(shared);
         }
         let (scheduling, priority_error) =
@@ -97,7 +97,7 @@ pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mu
     }
 }
 
-/// Does the same with the choice of another process, which has a core or `None` for each thread.
+/// Like [`choose_cores`], but adopts another process's choice, which has a core or `None` for each thread.
 pub(crate) fn adopt_cores(
     threads: &mut [(&str, &mut Placement)],
     chosen: &[Option<usize>],
@@ -116,7 +116,7 @@ pub(crate) fn adopt_cores(
     }
 }
 
-/// Removes all cores, with a warning, if the system can't pin threads. Pipelines that name cores then still
+/// Removes all cores, with a warning, if the OS can't pin threads, so that pipelines that name cores still
 /// run.
 pub(crate) fn unpin_if_unsupported(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
     if !PINS {
@@ -156,7 +156,7 @@ pub(crate) fn use_shared_cores() {
         let machine = Machine::this();
         let is_shared = |core: &usize| machine.core(*core).is_some_and(|core| !core.isolated);
         let shared: Vec<_> = Allowed::now().usable(&machine).into_iter().filter(is_shared).collect();
-        // If the system refuses, the thread stays where it is.
+        // If the OS refuses, the thread keeps its affinity.
         set_mask(&shared);
     }
 }

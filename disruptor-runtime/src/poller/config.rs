@@ -11,8 +11,8 @@ use crate::stage::launch::Launch;
 use crate::stage::{Events, ReadTogether, Ring};
 use crate::wait::{self, PhasedBackoff, Wait, Waiters};
 
-/// A declared stage that a thread of the user drives: what it reads, how it waits, and what happens when its
-/// poller is dropped.
+/// A declared stage that one of the user's threads drives: what it reads, how it waits, and what happens when
+/// its poller is dropped.
 pub struct PolledStage<V, W = PhasedBackoff> {
     view: V,
     wait: W,
@@ -43,7 +43,7 @@ where
     PolledStage { view: unsafe { Field::new(project) }, wait: PhasedBackoff::default(), on_drop }
 }
 
-/// Does the same as [`polled_field`] for a field that another stage may read at the same time.
+/// Like [`polled_field`], for a field that another stage may read at the same time.
 ///
 /// # Safety
 /// The same as for [`polled_field`].
@@ -58,8 +58,8 @@ where
     unsafe { polled_field(project, on_drop) }
 }
 
-/// Creates a polled stage that reads what `view` shows. The type `V` lets a named pipeline write down the
-/// poller's type.
+/// Creates a polled stage that reads the part that `view` selects. The type `V` lets a named pipeline name
+/// the poller's type.
 ///
 /// # Safety
 /// If another stage may read the part at the same time, it is `Sync`.
@@ -71,7 +71,7 @@ pub unsafe fn polled_by<E, V: View<E, Part: Send>, const N: usize, const STAGES:
     PolledStage { view, wait: PhasedBackoff::default(), on_drop }
 }
 
-/// Does the same as [`polled_by`] for a part that another stage may read at the same time.
+/// Like [`polled_by`], for a part that another stage may read at the same time.
 ///
 /// # Safety
 /// The same as for [`polled_by`].
@@ -95,18 +95,18 @@ impl<V, W> PolledStage<V, W> {
     }
 }
 
-/// A polled stage in a pipeline with the memory `M`: names its types, and makes its poller.
+/// A polled stage in a pipeline with the memory `M`: names its types, and creates its poller.
 ///
 /// # Safety
-/// `poller` makes a poller from exactly what it is given.
+/// `poller` creates a poller from exactly the arguments that it is given.
 pub unsafe trait PolledConfig<M: Memory>: Sized {
     /// How the poller waits.
     type Wait: Wait;
     /// The part of an event that the poller reads.
     type View: View<M::Event>;
 
-    /// Creates the poller with the progress word `word` and the barrier `B`. `F` are the waits of those that
-    /// wait for it.
+    /// Creates the poller with the progress word `word` and the barrier `B`. `F` lists the wait strategies of
+    /// its waiters.
     ///
     /// # Safety
     /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) calls this. Its implementations guarantee
@@ -133,7 +133,7 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
         let wakes = (wait, F::WAKE);
         let memory = plan.shared_memory();
         let is_wanted = plan.polls(word, Role::Poller(<W as Waiters>::WAKE, on_drop == OnDrop::Release));
-        // The word holds still only once no other process has the poller, or skips events for it.
+        // The word is stable only once no other process has the poller, or skips events on its behalf.
         if !is_wanted || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
             return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Elsewhere));
         }
@@ -142,13 +142,13 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
             let why = if released { Why::Released } else { Why::EndedEarlier };
             return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, why));
         }
-        // SAFETY: the caller guarantees that `word` and `B` are right, and `PolledStage`'s makers that `view`
-        // is.
+        // SAFETY: the caller guarantees that `word` and `B` are right, and `PolledStage`'s constructors
+        // guarantee that `view` is.
         unsafe { Poller::new(memory, word, B::default(), wakes, view, on_drop) }
     }
 }
 
-/// Implemented for `()` alone: the pollers of a pipeline that has none.
+/// Implemented only for `()`: the pollers of a pipeline that has none.
 #[diagnostic::on_unimplemented(
     message = "this pipeline has pollers, and this call does not return them",
     label = "the pollers would be lost",

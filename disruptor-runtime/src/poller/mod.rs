@@ -1,4 +1,4 @@
-//! Stages that a thread of the user drives.
+//! Stages that one of the user's threads drives.
 
 mod config;
 mod poll;
@@ -37,19 +37,19 @@ use crate::stage::Place;
 use crate::sync::{Arc, Ordering, thread_mark};
 use crate::wait::{self, Idle, Wait, Wake, next_poll};
 
-/// A stage that runs when the user calls [`poll`](Self::poll). As any stage does, it holds back the producers
-/// or the stages after it.
+/// A stage that runs when you call [`poll`](Self::poll). Like any stage, it gates the producers or its
+/// downstream stages.
 ///
-/// It reads the events. When a call ends, the events that its closure has handled count as handled, and no
-/// others: if the closure stops, fails or panics in the middle of a batch, the rest comes again.
+/// It only reads events. When a call returns, exactly the events that its closure has handled count as
+/// handled: if the closure stops, fails or panics in the middle of a batch, the rest is redelivered.
 ///
-/// The [`OnDrop`] of its declaration says what happens when it is dropped. Until then the pipeline waits for
-/// it, even if nobody polls; neither a join nor a drain polls it. It can't hold up a halt.
+/// The [`OnDrop`] of its declaration determines what happens when it is dropped. Until then the pipeline
+/// waits for it, even if nobody polls; neither a join nor a drain polls it. It can't delay a halt.
 ///
 /// A declaration has one poller for each stage with the option `poll`, and
-/// [`spawn_with_pollers`](crate::Pipeline::spawn_with_pollers) returns them. For those of a builder see
-/// [`dynamic::Poller`](crate::dynamic::Poller). `B` is the barrier that it waits for, `W` its wait, and `V`
-/// the part of an event that it reads.
+/// [`spawn_with_pollers`](crate::Pipeline::spawn_with_pollers) returns them. For a builder's pollers, see
+/// [`dynamic::Poller`](crate::dynamic::Poller). `B` is the barrier that it waits for, `W` its wait strategy,
+/// and `V` the part of an event that it reads.
 pub struct Poller<M: Memory, B: Barrier<M>, W, V> {
     memory: Arc<M>,
     word: usize,
@@ -62,22 +62,22 @@ pub struct Poller<M: Memory, B: Barrier<M>, W, V> {
     ended: Option<Closed>,
 }
 
-/// The closure of a poll, whatever its type.
+/// The type-erased closure of a poll.
 type Handle<'h, Part> = dyn FnMut(&Part, Sequence, bool) -> Result<ControlFlow<()>, BoxError> + 'h;
 
 /// What a pipeline does when one of its pollers is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDrop {
-    /// The pipeline goes on without the poller, which no longer holds anything back. The stages after it wait
-    /// for the stages before it instead, and also get the events that it hasn't handled.
+    /// The pipeline continues without the poller, which no longer holds anything back. Its downstream stages
+    /// wait for its upstream stages instead, and also receive the events that it hasn't handled.
     Release,
-    /// The pipeline ends, as when a stage fails: it takes no more events, the stages before the poller handle
-    /// what is published, and those after it handle what the poller has handled.
+    /// The pipeline ends, as when a stage fails: it accepts no more events, upstream stages handle everything
+    /// that is published, and downstream stages handle what the poller has handled.
     End,
 }
 
 impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
-    /// Creates a poller that continues where its progress word says.
+    /// Creates a poller that resumes at the position in its progress word.
     ///
     /// # Safety
     /// No one else writes to the word. What `barrier` lets through may be read, as far as `view` shows it,
@@ -99,7 +99,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None }
     }
 
-    /// Creates a poller that this process can't use. `why` gets its name.
+    /// Creates a poller that this process can't use. `why` is called with the poller's name.
     pub(crate) fn unavailable(
         memory: Arc<M>,
         word: usize,
@@ -112,14 +112,14 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         Self { memory, word, barrier, place: Place::default(), wait, wake, view, on_drop, ended }
     }
 
-    /// Handles the events that are available, as one batch, and doesn't wait. Calls `handle` with each event,
-    /// its sequence, and true for the last one.
+    /// Handles the available events as one batch, without waiting. Calls `handle` with each event, its
+    /// sequence, and a flag that is true for the last event.
     ///
     /// # Errors
-    /// [`PollError::Failed`] if `handle` fails; [`PollError::Closed`] if no more events will come.
+    /// [`PollError::Failed`] if `handle` fails; [`PollError::Closed`] if no more events will arrive.
     ///
     /// # Panics
-    /// Only if `handle` does. The event at which it panicked comes again.
+    /// Only if `handle` panics. The event at which it panicked is redelivered.
     pub fn poll<R: Polled>(
         &mut self,
         handle: impl FnMut(&V::Part, Sequence, bool) -> R,
@@ -128,12 +128,12 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         self.poll_most(most, handle)
     }
 
-    /// Does the same as [`poll`](Self::poll), but waits for up to `limit` if there are no events yet. The
-    /// poller's wait says how: the option `wait`, or [`Stage::wait`](crate::dynamic::Stage::wait) for a
-    /// builder. A wait that sleeps may exceed the limit by its pause.
+    /// Like [`poll`](Self::poll), but waits for up to `limit` if there are no events yet. It uses the
+    /// poller's wait strategy: the option `wait`, or [`Stage::wait`](crate::dynamic::Stage::wait) for a
+    /// builder. A strategy that sleeps may overshoot `limit` by one sleep interval.
     ///
     /// # Errors
-    /// The same as [`poll`](Self::poll). Reaching the limit is no error: the result is then [`Poll::Idle`] or
+    /// The same as [`poll`](Self::poll). A timeout is not an error: the result is [`Poll::Idle`] or
     /// [`Poll::Gated`].
     ///
     /// # Panics
@@ -163,7 +163,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         if most > 0 && self.ended.is_none() {
             let (memory, next) = (&*self.memory, self.place.next);
             let word = self.barrier.poll(memory, next, most);
-            // The barrier may answer from an earlier poll, which says nothing about a halt.
+            // The barrier may return a value cached by an earlier poll, which doesn't reflect a halt.
             if progress::plainly_beyond(word, next) && memory.cold().control.state() != State::Halted {
                 let end = word.min(next.saturating_add(most as i64));
                 return self.handle(end, false, handle).map(Poll::Handled);
@@ -191,7 +191,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         let begun = Instant::now();
         let mut polls: u32 = 0;
         loop {
-            // Measured before the poll, so that the last poll comes after the limit.
+            // Measured before the poll, so that the last poll happens after the deadline.
             let left = limit.saturating_sub(begun.elapsed());
             match self.poll_most(most, &mut handle)? {
                 handled @ Poll::Handled(_) => return Ok(handled),
@@ -307,8 +307,8 @@ impl<M: Memory, B: Barrier<M>, W, V> Poller<M, B, W, V> {
     }
 }
 
-/// Moves the poller past the events that its closure has handled, however the closure ended. Marks this
-/// thread as the stage's for that time.
+/// Advances the poller past the events that its closure has handled, however the closure ended. While it
+/// exists, this thread is marked as the stage's thread.
 struct Commit<'a, M: Memory, B: Barrier<M>, W, V> {
     poller: &'a mut Poller<M, B, W, V>,
     done: Sequence,
@@ -336,7 +336,7 @@ impl<M: Memory, B: Barrier<M>, W, V> Drop for Commit<'_, M, B, W, V> {
         if self.done > place.next {
             place.next = self.done;
             let gaps = place.gap_flag(self.gaps, B::FIRST && M::Head::MULTI_PRODUCER);
-            // Release: pairs with the Acquire loads of later stages and of the producers. The poller no
+            // Release: pairs with the Acquire loads of downstream stages and of the producers. The poller no
             // longer uses the events.
             words.word.store(place.next | gaps, Ordering::Release);
             wake.call(&words.cold.advanced, || memory.wake_after(*word));
@@ -350,7 +350,7 @@ impl<M: Memory, B: Barrier<M>, W, V> Drop for Poller<M, B, W, V> {
             return;
         }
         if self.memory.segment().is_some() && !self.memory.cold().control.has_joined() {
-            // This process never got the poller. Another one may have it.
+            // This process never got the poller. Another process may have it.
             return self.memory.leave();
         }
         let (memory, end) = (&*self.memory, self.place.next | self.place.gap_flag_at_end());

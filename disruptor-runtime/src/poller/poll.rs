@@ -11,9 +11,10 @@ use crate::failure::BoxError;
 /// What a poll has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Poll {
-    /// This many events were handled. It is 0 if several producers have given up everything that was there.
+    /// This many events were handled. It is 0 if the available slots were all aborted claims, which needs
+    /// several producers.
     Handled(usize),
-    /// There are events, but the stages before the poller haven't handled them yet.
+    /// There are events, but the poller's upstream stages haven't handled them yet.
     Gated,
     /// There are no events yet.
     Idle,
@@ -22,11 +23,11 @@ pub enum Poll {
 /// Why a poll has ended early.
 #[derive(Debug, Error)]
 pub enum PollError {
-    /// No more events will come: the poller has handled its whole stream, or the pipeline was halted. The
+    /// No more events will arrive: the poller has handled its whole stream, or the pipeline was halted. The
     /// [`Closed`] gives the reason: a failure, a halt, or neither if the stream has simply ended.
     #[error(transparent)]
     Closed(#[from] Closed),
-    /// The pipeline sends no wake-ups, so a task that waits for events would sleep for ever.
+    /// The pipeline sends no wake-ups, so a task that waits for events would sleep forever.
     #[error(
         "the poller `{poller}` cannot be awaited, as it gets no wake-ups: give it a wait that blocks, \
          `wait: Blocking` (with a builder, `.wait(Blocking::default())`, or call `wake_ups` on the builder)"
@@ -35,7 +36,7 @@ pub enum PollError {
         /// The poller.
         poller: &'static str,
     },
-    /// The closure failed. The events before this one count as handled; this one comes again.
+    /// The closure failed. The events before this one count as handled; this one is redelivered.
     #[error("the poller `{poller}` failed at sequence {sequence}: {error}")]
     Failed {
         /// The poller.
@@ -51,10 +52,10 @@ pub enum PollError {
 /// What a poller's closure may return: nothing; a [`ControlFlow`], to stop after this event; or a `Result` of
 /// either.
 pub trait Polled {
-    /// Returns whether to go on.
+    /// Returns whether to continue.
     ///
     /// # Errors
-    /// The closure's own.
+    /// The error that the closure returned.
     fn into_flow(self) -> Result<ControlFlow<()>, BoxError>;
 }
 

@@ -1,4 +1,4 @@
-//! Polling from tasks: a future that waits for events. It needs nothing from an executor but wakers.
+//! Polling from async tasks: a future that waits for events. It needs only wakers from the executor.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -13,20 +13,21 @@ use crate::signal::WaiterId;
 use crate::wait::{Wait, may_be_missed, must_not_park};
 
 impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
-    /// Does the same as [`poll`](Self::poll) in a task: while there are no events, the task sleeps, and is
-    /// woken when events are published or let through. Any executor will do. Needs the feature `async`.
+    /// Like [`poll`](Self::poll), for async tasks: while there are no events the task sleeps, and it is woken
+    /// when events are published or released by upstream stages. It works with any executor. Needs the
+    /// feature `async`.
     ///
-    /// A declared poller gets wake-ups if its wait blocks (`wait: Blocking`). A builder's poller gets them if
-    /// any stage of the pipeline, the poller itself or the producer was built with a wait that blocks (see
-    /// [`Stage::wait`](crate::dynamic::Stage::wait)), or if [`Builder::wake_ups`](crate::Builder::wake_ups)
-    /// was called.
+    /// A declared poller gets wake-ups if its wait strategy blocks (`wait: Blocking`). A builder's poller
+    /// gets them if any stage of the pipeline, the poller itself or the producer was built with a blocking
+    /// wait strategy (see [`Stage::wait`](crate::dynamic::Stage::wait)), or if
+    /// [`Builder::wake_ups`](crate::Builder::wake_ups) was called.
     ///
-    /// Dropping the future loses nothing: the events that its closure has handled count as handled, and the
-    /// rest comes again.
+    /// The future is cancel-safe: the events that its closure has handled count as handled, and the rest is
+    /// redelivered.
     ///
     /// # Errors
-    /// The same as [`poll`](Self::poll); they also wake a sleeping task. [`PollError::NoWakeUps`] if the
-    /// poller gets no wake-ups.
+    /// The same as [`poll`](Self::poll); these errors also wake a sleeping task. [`PollError::NoWakeUps`] if
+    /// the poller gets no wake-ups.
     ///
     /// # Panics
     /// The same as [`poll`](Self::poll), when the future is polled.
@@ -70,20 +71,20 @@ where
         }
         loop {
             match poller.poll(&mut *handle) {
-                // Producers had given up all of these events.
+                // All of these slots were aborted claims.
                 Ok(Poll::Handled(0)) => continue,
                 Ok(Poll::Gated | Poll::Idle) => {}
                 handled_or_failed => return task::Poll::Ready(handled_or_failed),
             }
             if may_be_missed::<W>() {
-                // The task might miss its wake-up and sleep for ever. This way it polls again, after the
-                // other tasks of its executor.
+                // The task might miss its wake-up and sleep forever. Waking it now makes it poll again, after
+                // the executor's other tasks.
                 context.waker().wake_by_ref();
                 return task::Poll::Pending;
             }
             let waiter = *waiter.get_or_insert_with(WaiterId::new);
             let next = poller.place.next;
-            // If something has come since the last poll, this returns false, and the loop polls again.
+            // If anything has arrived since the last poll, this returns false, and the loop polls again.
             let over = &must_not_park::<W>;
             if poller.barrier.register(&*poller.memory, next, (waiter, context.waker()), over) {
                 return task::Poll::Pending;

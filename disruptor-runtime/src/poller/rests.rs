@@ -1,4 +1,4 @@
-//! Short rests between polls, as a stage's own loop has them.
+//! Short delays ("rests") between polls, like those in a stage's own loop.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use crate::publication::Publication;
 use crate::stage::adaptive_pause::{AdaptivePause, Source};
 use crate::wait::{Wait, next_poll};
 
-/// Decides whether a thread that only polls rests after a small batch, so that more events can gather. See
-/// [`AdaptivePause`].
+/// Decides whether a dedicated polling thread rests after a small batch, so that more events can accumulate.
+/// See [`AdaptivePause`].
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Rests {
@@ -24,13 +24,13 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[must_use]
     pub fn rests(&self) -> Rests {
         let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
-        // A thread that only polls handles events one call at a time, so it gains less from each rest.
+        // A dedicated polling thread handles events one call at a time, so it gains less from each rest.
         let source = source.with_gain(1.1);
         Rests { pause: AdaptivePause::new(&self.wait, source), source }
     }
 
-    /// Waits until there are events or an end, for at most `limit`, and handles none. The compiler can put
-    /// the closure of the [`poll`](Self::poll) that follows into its loop, unlike that of
+    /// Waits for at most `limit` until there are events or the stream ends, and handles none. The compiler
+    /// can inline the closure of a following [`poll`](Self::poll) into its loop, which it can't do for
     /// [`poll_within`](Self::poll_within).
     #[doc(hidden)]
     pub fn wait_within(&mut self, limit: Duration) {
@@ -48,8 +48,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         }
     }
 
-    /// Rests if that makes a dense stream faster. Call it after each poll that has handled `events` events
-    /// and left none. `at_once` is true if the poll before it has handled events, too.
+    /// Rests if that speeds up a dense stream. Call it after each poll that handled `events` events and left
+    /// none. `at_once` is true if the previous poll also handled events.
     #[doc(hidden)]
     pub fn rest(&self, rests: &mut Rests, events: usize, at_once: bool) {
         let (next, counters) = (self.place.next, &self.memory.stage(self.word).counters);

@@ -12,19 +12,19 @@ use crate::sync::thread;
 use crate::wait::{Idle, UNDECLARED_PARK, Wait, next_poll};
 
 impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
-    /// Polls each of these pollers in turn, and returns how many events they had together. If none has any,
-    /// waits for up to `limit`, as the first one's wait says.
+    /// Polls each of these pollers in turn, and returns their total number of events. If there are no events,
+    /// waits for up to `limit`, using the first poller's wait strategy.
     ///
-    /// With a pipeline for each producer and one thread that polls them all, producers don't contend for
-    /// claims. Each producer's events come in order; there is no order between producers. `handle` is called
-    /// as by [`poll`](Self::poll) of each poller, so `end_of_batch` marks the last event of one poller. If
-    /// `handle` needs to know an event's producer, the event must say it. Nobody wakes this thread: where the
-    /// wait would park, it sleeps for a sixteenth of the time since the last event, but for at least 50 µs
+    /// With one pipeline per producer and one thread that polls them all, producers don't contend for claims.
+    /// Each producer's events arrive in order; there is no order between producers. `handle` is called as in
+    /// each poller's [`poll`](Self::poll), so `end_of_batch` marks the last event of one poller. If `handle`
+    /// needs to know an event's producer, the event must carry that information. Nothing wakes this thread:
+    /// instead of parking, it sleeps for a sixteenth of the time since the last event, but for at least 50 µs
     /// and at most 2 ms.
     ///
-    /// The order of the pollers is the same each time. If `handle` stops or fails, the remaining pollers are
-    /// left out. If that happens often, call `pollers.rotate_left(1)` between the calls, so that each gets
-    /// its turn.
+    /// The pollers are polled in the same order each time. If `handle` stops or fails, the remaining pollers
+    /// are skipped. If that happens often, call `pollers.rotate_left(1)` between the calls, so that none is
+    /// starved.
     ///
     /// ```
     /// use std::time::Duration;
@@ -53,10 +53,10 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     /// ```
     ///
     /// # Errors
-    /// [`PollError::Failed`] as soon as `handle` fails. [`PollError::Closed`] once none of the pollers will
-    /// have more events, or if there are no pollers. It gives the first failure of a pipeline if there was
-    /// one, or else what ended a pipeline before the end of its stream. Until all are closed, the others go
-    /// on. Reaching the limit is no error: the result is then [`Poll::Idle`] or [`Poll::Gated`].
+    /// [`PollError::Failed`] as soon as `handle` fails. [`PollError::Closed`] once all pollers are closed, or
+    /// if there are no pollers; until then, the open pollers continue. The error reports the first pipeline
+    /// failure if there was one, or else the reason why a pipeline ended before the end of its stream. A
+    /// timeout is not an error: the result is [`Poll::Idle`] or [`Poll::Gated`].
     ///
     /// # Panics
     /// The same as [`poll`](Self::poll).
@@ -68,7 +68,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         let mut since = None;
         let mut polls: u32 = 0;
         loop {
-            // Measured before the poll, so that the last poll comes after the limit.
+            // Measured before the poll, so that the last poll happens after the deadline.
             let left = since.map_or(limit, |since: Instant| limit.saturating_sub(since.elapsed()));
             match Self::poll_all(pollers, &mut handle)? {
                 handled @ Poll::Handled(_) => return Ok(handled),
@@ -76,9 +76,9 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
                 _ => {}
             }
             let idle = since.get_or_insert_with(Instant::now).elapsed();
-            // There is a first poller: without any, `poll_all` has returned an error.
+            // There is a first poller: with an empty list, `poll_all` would have returned an error.
             if let Some(Idle::Park(park)) = pollers.first_mut().map(|first| first.wait.idle(polls)) {
-                let pause = (idle / 16).clamp(UNDECLARED_PARK, LONGEST_PAUSE);
+                let pause = (idle / 16).clamp(UNDECLARED_PARK, MAX_SLEEP);
                 thread::sleep(park.into_iter().fold(left.min(pause), Duration::min));
             }
             polls = next_poll(polls);
@@ -113,9 +113,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     }
 }
 
-/// The longest pause between two polls while nothing comes. Polling then takes a few thousandths of a core at
-/// most.
-const LONGEST_PAUSE: Duration = Duration::from_millis(2);
+/// The maximum sleep between two polls while idle. Polling then uses at most a few thousandths of a core.
+const MAX_SLEEP: Duration = Duration::from_millis(2);
 
 /// Combines the results of two polls.
 fn combine(one: Poll, other: Poll) -> Poll {

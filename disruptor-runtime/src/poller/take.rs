@@ -9,7 +9,7 @@ use crate::barrier::Barrier;
 use crate::memory::Memory;
 use crate::wait::Wait;
 
-/// Polls that handle a limited number of events each. [`Poller::take`] makes it.
+/// Polls that handle a limited number of events each. Created by [`Poller::take`].
 #[must_use = "it polls nothing by itself"]
 pub struct Take<'a, M: Memory, B: Barrier<M>, W, V> {
     poller: &'a mut Poller<M, B, W, V>,
@@ -21,7 +21,8 @@ impl<'a, M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Take<'a, M, B, W,
         Self { poller, most }
     }
 
-    /// Does the same as [`Poller::poll`]. `end_of_batch` is true for the last of these events.
+    /// Like [`Poller::poll`], with a limit on the number of events. `end_of_batch` is true for the last event
+    /// handled.
     ///
     /// # Errors
     /// The same as [`Poller::poll`].
@@ -35,7 +36,7 @@ impl<'a, M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Take<'a, M, B, W,
         self.poller.poll_most(self.most, handle)
     }
 
-    /// Does the same as [`Poller::poll_within`].
+    /// Like [`Poller::poll_within`], with a limit on the number of events.
     ///
     /// # Errors
     /// The same as [`Poller::poll_within`].

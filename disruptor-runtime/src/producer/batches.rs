@@ -23,8 +23,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// `count` may exceed the ring; while the ring is full this waits, as
     /// [`publish_batch`](Self::publish_batch) does.
     ///
-    /// It does the same as a loop over `publish_batch`. With one producer and a ring that holds 128 batches
-    /// it takes fewer instructions: it checks for room once for sixteen batches, if their slots are free and
+    /// It is equivalent to a loop over `publish_batch`. With one producer and a ring that holds 128 batches
+    /// it takes fewer instructions: it checks for room once per sixteen batches, if their slots are free and
     /// contiguous.
     ///
     /// ```
@@ -37,8 +37,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// ```
     ///
     /// # Errors
-    /// [`BatchError::TooLarge`] if a batch is larger than the ring; `write` is never called then.
-    /// [`BatchError::Closed`] once the pipeline takes no more events; `write` isn't called for the rest. A
+    /// [`BatchError::TooLarge`] if a batch is larger than the ring, in which case `write` is never called.
+    /// [`BatchError::Closed`] once the pipeline accepts no more events; `write` isn't called for the rest. A
     /// single producer may notice a close up to sixteen batches late: what it publishes meanwhile may never
     /// be handled, and if those were the last batches, this returns `Ok`. A `count` of 0 always succeeds.
     ///
@@ -96,8 +96,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Publishes batches, at most `count` events, while there is contiguous room for `BATCHES_PER_CHECK` of
     /// them. Returns the number of events.
     ///
-    /// For single producers only: nobody else waits for their claims, so what a panic of `write` leaves
-    /// unpublished is claimed again.
+    /// For single producers only: nobody else waits for their claims, so slots that a panic in `write` leaves
+    /// unpublished are simply claimed again.
     #[inline(always)]
     fn publish_several<const BATCHES_PER_CHECK: usize>(
         &mut self,

@@ -1,4 +1,4 @@
-//! Claims that the caller holds: slots to write at leisure, and then to publish or abort.
+//! Claims that the caller holds: slots that it writes in its own time, and then publishes or aborts.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -14,16 +14,17 @@ use crate::memory::Memory;
 
 /// Claimed slots that are not published yet: `count` events, to be written in place and in any order.
 ///
-/// [`publish`](Self::publish) makes them visible together. [`abort`](Self::abort) gives them up, and so does
-/// dropping the claim, also during a panic. A single producer then publishes nothing, and its next claim gets
-/// the same sequences. With several producers the sequences are used up, and all stages skip the slots.
+/// [`publish`](Self::publish) makes them visible together. [`abort`](Self::abort) discards them, and so does
+/// dropping the claim, including during a panic. A single producer then publishes nothing, and its next claim
+/// gets the same sequences. With several producers the sequences are used up, and all stages skip the slots.
 ///
 /// With several producers, stages handle later events only after this claim has ended, and a drain waits for
 /// it. Don't hold a claim for long, nor while joining the pipeline.
 ///
 /// A leaked claim ([`std::mem::forget`]) is aborted by its producer, at its next claim or when it is dropped.
 ///
-/// A slot still holds what its last event left there; what you don't write is published unchanged.
+/// A slot still holds the contents of its previous event; anything that you don't overwrite is published
+/// unchanged.
 ///
 /// `P` is the type of the producer: `Claim<'_, OrdersProducer>` for a pipeline declared as `pub struct
 /// Orders;`.
@@ -32,7 +33,7 @@ pub struct Claim<'a, P: Claims> {
     producer: &'a mut P,
     first: Sequence,
     count: usize,
-    /// Gives access to the events like such a slice, and may be shared and sent if the slice may.
+    /// A claim gives access to its events like a mutable slice, and is `Send` and `Sync` if the slice is.
     events: PhantomData<&'a mut [P::Event]>,
 }
 
@@ -75,12 +76,12 @@ const UNSETTLED: Sequence = Sequence::MIN;
 
 impl<Types: ProducerTypes> Producer<Types> {
     /// Claims `count` slots together. Write the events through the claim, then publish it. While the ring is
-    /// full this waits, as the pipeline's `producer_wait` says. A `count` of 0 returns an empty claim at
-    /// once.
+    /// full this waits, using the pipeline's `producer_wait`. A `count` of 0 returns an empty claim
+    /// immediately.
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if `count` exceeds the size of the ring, [`BatchError::Closed`] once the
-    /// pipeline takes no more events.
+    /// pipeline accepts no more events.
     #[inline]
     pub fn claim(&mut self, count: usize) -> Result<Claim<'_, Self>, BatchError> {
         self.check_size(count)?;
@@ -248,7 +249,7 @@ impl<'a, P: Claims> Claim<'a, P> {
         sequences
     }
 
-    /// Gives up the claim: none of its events is published. Dropping it does the same.
+    /// Aborts the claim: none of its events is published. Dropping the claim has the same effect.
     pub fn abort(self) {
         drop(self);
     }

@@ -1,4 +1,4 @@
-//! The parts of a producer that it needs only while events don't flow.
+//! The parts of a producer that only its slow path needs.
 
 use crossbeam_utils::CachePadded;
 
@@ -17,8 +17,8 @@ pub(super) struct ColdState<Types: ProducerTypes> {
 }
 
 impl<Types: ProducerTypes> ColdState<Types> {
-    /// Gives the fields cache lines of their own. Producers that are cloned one after the other would
-    /// otherwise share lines, and those that hold claims write here.
+    /// Gives the fields their own cache lines. Otherwise producers that are cloned one after the other would
+    /// share lines, and producers that hold claims write here (false sharing).
     pub(super) fn new(gates: Types::Gates, wait: Types::Wait) -> Box<CachePadded<Self>> {
         Box::new(CachePadded::new(Self { gates, wait, overflow: Overflow::default(), open: None }))
     }

@@ -13,9 +13,9 @@ use crate::sync::black_box;
 /// fastest (docs/performance.md); with more, it would notice a close later.
 const STRETCH: usize = 32;
 
-/// In smaller rings the producer checks for each event. There it waits for room all the time, and if it waits
-/// for a whole stretch, it comes late to the first free slot: with spinning waits it was half as fast with 16
-/// slots, and as fast from 256 on (docs/performance.md).
+/// In smaller rings the producer checks for each event. It constantly waits for room in such rings, and
+/// waiting for a whole stretch makes it late for the first free slot: with spinning waits it was half as fast
+/// with 16 slots, and equally fast from 256 on (docs/performance.md).
 const MIN_RING: usize = 2048;
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -24,9 +24,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// full this waits, as [`publish`](Self::publish) does.
     ///
     /// With one producer and a ring of 2,048 slots or more this takes fewer instructions than a loop over
-    /// `publish`: it checks for room once for thirty-two events, if their slots are free and contiguous. No
-    /// event is held back by the next one, even if `write` is slow. But if `write` waits for something, such
-    /// as a message, a loop over `publish` notices a close sooner.
+    /// `publish`: it checks for room once per thirty-two events, if their slots are free and contiguous. No
+    /// event is delayed by the next one, even if `write` is slow. But if `write` blocks, for example on a
+    /// message, a loop over `publish` notices a close sooner.
     ///
     /// ```
     /// # use disruptor_runtime::{Closed, Publisher};
@@ -36,13 +36,13 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// ```
     ///
     /// # Errors
-    /// [`Closed`] once the pipeline takes no more events; `write` isn't called for the rest. A single
+    /// [`Closed`] once the pipeline accepts no more events; `write` isn't called for the rest. A single
     /// producer may notice a close up to thirty-two events late: what it publishes meanwhile may never be
     /// handled, and if those were the last events, this returns `Ok`, as `publish` may for one event. A
     /// `count` of 0 always succeeds.
     ///
     /// # Panics
-    /// Only if `write` does: its event isn't published, earlier ones are, and the producer stays usable.
+    /// Only if `write` panics: its event isn't published, earlier events are, and the producer stays usable.
     #[inline]
     pub fn publish_each(
         &mut self,
@@ -80,8 +80,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Publishes the events with these indexes while there is contiguous room for a stretch of them. Returns
     /// the index of the next event.
     ///
-    /// For single producers only: nobody else waits for their claims, so what a panic of `write` leaves
-    /// unpublished is claimed again.
+    /// For single producers only: nobody else waits for their claims, so slots that a panic in `write` leaves
+    /// unpublished are simply claimed again.
     #[inline(always)]
     fn publish_stretches<const STRETCH: usize>(
         &mut self,
@@ -118,7 +118,7 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 /// A copy of the claimant that stays in registers while the producer publishes. Dropping it writes the copy
-/// back, also during a panic.
+/// back, even during a panic.
 pub(super) struct LocalClaimant<'a> {
     pub(super) claimant: Claimant,
     original: &'a mut Claimant,

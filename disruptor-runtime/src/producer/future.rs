@@ -1,5 +1,4 @@
-//! Publishing from async tasks: futures that wait for room. They need nothing from an executor but its
-//! wakers.
+//! Publishing from async tasks: futures that wait for room. They need only wakers from the executor.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -19,22 +18,24 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// that makes room wakes it.
     ///
     /// While there is room it is as fast as `publish`. Stages wake only producers that block, so the pipeline
-    /// must say `producer_wait: Blocking;` (see [`Blocks`]). Any executor will do. Needs the feature `async`.
+    /// must declare `producer_wait: Blocking;` (see [`Blocks`]). It works with any executor. Needs the
+    /// feature `async`.
     ///
-    /// A future that is dropped before it is ready has published nothing and holds no claim: it claims slots
-    /// only when there is room, and writes them at once. With several producers it therefore doesn't queue:
-    /// producers that wait in [`publish`](Self::publish), or find room first, go first.
+    /// The future is cancel-safe: if it is dropped before it is ready, it has published nothing and holds no
+    /// claim, because it claims slots only when there is room, and writes them immediately. With several
+    /// producers it therefore doesn't queue: producers that wait in [`publish`](Self::publish), or find room
+    /// first, take precedence.
     ///
-    /// A handler must not block its stage's thread on this future. If its own stage is what keeps the ring
-    /// full, it waits for itself until the pipeline is halted, or closed by somebody else. `publish` detects
-    /// that case and fails; this can't, as it doesn't know on which thread the task will be awaited. Use
-    /// [`try_publish`](Self::try_publish) there.
+    /// A handler must not block its stage's thread on this future. If the handler's own stage keeps the ring
+    /// full, it deadlocks until the pipeline is halted, or closed from elsewhere. `publish` detects that case
+    /// and fails; this method can't, because it doesn't know on which thread the task will be awaited. Use
+    /// [`try_publish`](Self::try_publish) in handlers.
     ///
     /// # Errors
-    /// [`Closed`], as from `publish`. A sleeping task is woken for it.
+    /// [`Closed`], as for `publish`. A sleeping task is woken when the pipeline closes.
     ///
     /// # Panics
-    /// As `publish`, when it is polled.
+    /// Like `publish`, when the future is polled.
     pub fn publish_async<Write>(&mut self, write: Write) -> Publishing<'_, Types, Write>
     where
         Types::Wait: Blocks,
@@ -50,7 +51,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// [`BatchError`], as from `publish_batch`.
     ///
     /// # Panics
-    /// As `publish_batch`, when it is polled.
+    /// Like `publish_batch`, when the future is polled.
     pub fn publish_batch_async<Write>(
         &mut self,
         count: usize,
@@ -75,7 +76,7 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 /// The future of [`Producer::publish_async`].
-// A named type: the compiler reports an unmet bound of an `async fn` three times.
+// This is a named type because the compiler reports an unmet bound of an `async fn` three times.
 #[must_use = "nothing is published before it is awaited"]
 pub struct Publishing<'p, Types: ProducerTypes, X> {
     room: Room<'p, Types>,

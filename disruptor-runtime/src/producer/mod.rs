@@ -108,15 +108,15 @@ impl<Types: ProducerTypes> Producer<Types> {
     #[inline(always)]
     fn on_slow_path<R>(&mut self, act: impl FnOnce(&mut SlowPath<'_, Types>) -> R) -> R {
         let mut claimant = self.claimant;
-        // If `act` panics, as the user's wait may, the copy is lost. Nothing that may panic follows a grant
-        // (`wait_for_space.rs`), so at most a higher limit is lost with it.
+        // If `act` panics, as a custom wait strategy may, the copy is lost. Nothing that may panic follows a
+        // grant (`wait_for_space.rs`), so at worst a raised limit is lost with it.
         let result =
             act(&mut SlowPath { memory: &self.memory, claimant: &mut claimant, cold: &mut self.cold });
         self.claimant = claimant;
         result
     }
 
-    /// Replaces the wait by one that is made from it.
+    /// Replaces the wait strategy with one that is derived from it.
     pub(crate) fn with_wait<X: Wait>(
         self,
         wait: impl FnOnce(Types::Wait) -> X,
@@ -134,25 +134,26 @@ impl<Types: ProducerTypes> Producer<Types> {
     }
 
     /// Claims the next slot, lets `write` fill it in place, and publishes it. While the ring is full this
-    /// waits, as the pipeline's `producer_wait` says.
+    /// waits, using the pipeline's `producer_wait`.
     ///
-    /// The slot that `write` gets still holds what its last event left there, or the initial value.
+    /// The slot that `write` gets still holds the contents of its previous event, or the initial value.
     ///
     /// A handler may publish to its own pipeline. But if the ring is full because of the handler's own stage,
-    /// the handler would wait for itself for ever. The pipeline then fails with [`OwnRing`](crate::OwnRing)
-    /// as the cause, and this returns [`Closed`]. The same happens to a thread that also drives the
-    /// [`Poller`](crate::Poller) that keeps the ring full, after five seconds in which no other thread has
-    /// polled. [`try_publish`](Self::try_publish) returns [`Full`](TryPublishError::Full) in both cases, and
-    /// nothing fails.
+    /// the handler would deadlock. The pipeline then fails with [`OwnRing`](crate::OwnRing) as the cause, and
+    /// this returns [`Closed`]. The same applies to a thread that also drives the [`Poller`](crate::Poller)
+    /// that keeps the ring full, after five seconds in which no other thread has polled. In both cases,
+    /// [`try_publish`](Self::try_publish) returns [`Full`](TryPublishError::Full) instead, and the pipeline
+    /// doesn't fail.
     ///
-    /// Don't publish through a clone from within `write`: if the ring is full, it waits for itself.
+    /// Don't publish through a clone from within `write`: if the ring is full, it deadlocks.
     ///
     /// # Errors
-    /// [`Closed`] once the pipeline takes no more events, because a stage failed or somebody ended it;
-    /// `write` isn't called then. An event that is published while a stage fails may not reach every stage.
+    /// [`Closed`] once the pipeline accepts no more events, because a stage failed or the pipeline was shut
+    /// down; `write` isn't called. An event that is published while a stage fails may not reach every stage.
     ///
     /// # Panics
-    /// Only if `write` does: the event isn't published, no stage ever sees it, and the producer stays usable.
+    /// Only if `write` panics: the event isn't published, no stage ever sees it, and the producer stays
+    /// usable.
     #[inline]
     pub fn publish(&mut self, write: impl FnOnce(&mut Types::Event)) -> Result<Sequence, Closed> {
         let claim = granted!(self.claim(1), |slow, pending| slow.wait_for_room(pending, 1));
@@ -164,10 +165,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Like [`publish`](Self::publish), but returns [`Full`](TryPublishError::Full) instead of waiting.
     ///
     /// # Errors
-    /// [`TryPublishError::Full`] or [`TryPublishError::Closed`]; `write` isn't called then.
+    /// [`TryPublishError::Full`] or [`TryPublishError::Closed`]; `write` isn't called in that case.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn try_publish(
         &mut self,
@@ -187,10 +188,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if `count` exceeds the size of the ring, [`BatchError::Closed`] once the
-    /// pipeline takes no more events; `write` isn't called then.
+    /// pipeline accepts no more events; `write` isn't called in that case.
     ///
     /// # Panics
-    /// Only if `write` does: none of the batch is published then.
+    /// Only if `write` panics, in which case none of the batch is published.
     #[inline]
     pub fn publish_batch(
         &mut self,
@@ -210,10 +211,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// waiting.
     ///
     /// # Errors
-    /// [`TryBatchError`]; `write` isn't called then.
+    /// [`TryBatchError`]; `write` isn't called in that case.
     ///
     /// # Panics
-    /// As `publish_batch`.
+    /// The same as `publish_batch`.
     #[inline]
     pub fn try_publish_batch(
         &mut self,
@@ -229,8 +230,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         Ok(unsafe { self.write_batch(claim, count, write) })
     }
 
-    /// Returns a handle that watches the pipeline and can end it from elsewhere, also if
-    /// [`run`](crate::Pipeline::run) has started it.
+    /// Returns a handle that monitors the pipeline and can stop it from elsewhere, even if
+    /// [`run`](crate::Pipeline::run) started it.
     #[must_use]
     pub fn monitor(&self) -> Monitor
     where
@@ -252,8 +253,9 @@ pub trait ProducersMulti {}
 impl<Types: ProducerTypes<Memory: Memory<Head: Cloneable>>> ProducersMulti for Producer<Types> {}
 
 impl<Types: ProducerTypes<Memory: Memory<Head = Single>>> Producer<Types> {
-    /// Never compiles, but has a better error than a missing `Clone`: the one of [`Cloneable`].
-    // `&mut self`, so that a `&Producer` is still cloned as the reference that it is.
+    /// A call never compiles, but gets [`Cloneable`]'s error message, which is more helpful than that of a
+    /// missing `Clone`.
+    // It takes `&mut self`, so that cloning a `&Producer` still just copies the reference.
     #[doc(hidden)]
     #[allow(clippy::should_implement_trait, reason = "the trait is implemented, too")]
     pub fn clone(&mut self) -> Self
@@ -271,7 +273,7 @@ where
     Types::Wait: Clone,
 {
     fn clone(&self) -> Self {
-        // Clone these before `join` counts the new producer: if a clone panics, there is none.
+        // Clone these before `join` counts the new producer: if a clone panics, no producer is created.
         let mut cold = ColdState::new(self.cold.gates.clone(), self.cold.wait.clone());
         cold.overflow = self.cold.overflow;
         let claimant = self.memory.head().join();

@@ -20,7 +20,7 @@ pub enum Overflow {
     Block,
     /// The producer gets [`Full`](TryPublishError::Full), as from [`try_publish`](Producer::try_publish).
     Error,
-    /// The new event is dropped and counted; the events in the ring stay. For feeds that can't wait.
+    /// The new event is dropped and counted; the events in the ring stay. Use this for feeds that can't wait.
     DropNewest,
 }
 
@@ -28,7 +28,7 @@ pub enum Overflow {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "an event that was offered may have been dropped"]
 pub enum Offered<T = Sequence> {
-    /// The event was published under this sequence, or the batch under these.
+    /// The event or batch was published with this sequence or these sequences.
     Published(T),
     /// Nothing was written: the ring was full, and the rule is [`Overflow::DropNewest`].
     Dropped,
@@ -57,10 +57,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`TryPublishError::Full`] under [`Overflow::Error`]; [`TryPublishError::Closed`] under every rule.
-    /// `write` isn't called then.
+    /// `write` isn't called in that case.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn offer(&mut self, write: impl FnOnce(&mut Types::Event)) -> Result<Offered, TryPublishError> {
         let claim = match self.memory.head().try_claim(&mut self.claimant, 1) {
@@ -79,10 +79,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`TryBatchError`]; [`Full`](TryBatchError::Full) only under [`Overflow::Error`]. `write` isn't called
-    /// then.
+    /// in that case.
     ///
     /// # Panics
-    /// As [`publish_batch`](Self::publish_batch).
+    /// The same as [`publish_batch`](Self::publish_batch).
     #[inline]
     pub fn offer_batch(
         &mut self,

@@ -1,8 +1,8 @@
 //! Prefetches the cache lines that a producer is about to write.
 //!
 //! Stages have read the slots since they were last written, so their lines are in other cores' caches. Stores
-//! become visible in order: each would wait for its line, while later ones, whose lines are as far away, pile
-//! up.
+//! become visible in order: each would stall on its cache line while later stores, whose lines are also
+//! remote, pile up behind it.
 
 use crate::Sequence;
 use crate::lap::Lap;
@@ -11,11 +11,11 @@ use crate::prefetch::{LINE, prefetch};
 
 /// Prefetch distance in bytes. Of 4, 8, 16 and 20 lines, 8 was the fastest, or close to it
 /// (docs/performance.md).
-const DISTANCE: usize = 8 * LINE;
+const DISTANCE_BYTES: usize = 8 * LINE;
 /// Size of the largest event to prefetch. It made no difference at 256 bytes, and took 6 % more time at
 /// 1,024.
-const MAX_SIZE: usize = 4 * LINE;
-/// Number of events to prefetch for at most in a batch, which may be as long as the ring. It made no
+const MAX_EVENT_BYTES: usize = 4 * LINE;
+/// The maximum number of events to prefetch in a batch, which may be as long as the ring. It made no
 /// difference to batches of 128 and 1,024 events.
 const MAX_COUNT: usize = 128;
 
@@ -51,7 +51,7 @@ pub(super) fn prefetch_in_lap<E>(lap: Lap, sequence: Sequence, ring: usize) {
 const fn events_ahead<E>() -> usize {
     match size_of::<E>() {
         0 => 0,
-        size => DISTANCE.div_ceil(size),
+        size => DISTANCE_BYTES.div_ceil(size),
     }
 }
 
@@ -60,7 +60,7 @@ const fn events_ahead<E>() -> usize {
 #[inline(always)]
 fn is_worth_it<E>(ring: usize) -> bool {
     let size = size_of::<E>();
-    size > 0 && size <= MAX_SIZE && 4 * DISTANCE <= ring * size
+    size > 0 && size <= MAX_EVENT_BYTES && 4 * DISTANCE_BYTES <= ring * size
 }
 
 #[inline(always)]

@@ -9,8 +9,8 @@ use crate::memory::Memory;
 
 /// A producer of any pipeline: declared or built, with one producer or several.
 ///
-/// The producer of a declared pipeline may have no type name that you can write. A function that feeds any
-/// pipeline takes `&mut impl Publisher`:
+/// The type of a declared pipeline's producer may be unnameable. A function that feeds any pipeline takes
+/// `&mut impl Publisher`:
 ///
 /// ```
 /// use disruptor_runtime::{Closed, Publisher};
@@ -31,23 +31,23 @@ pub trait Publisher: sealed::Sealed {
     /// The same as [`Producer::publish`].
     ///
     /// # Errors
-    /// As `Producer::publish`.
+    /// The same as `Producer::publish`.
     fn publish(&mut self, write: impl FnOnce(&mut Self::Event)) -> Result<Sequence, Closed>;
 
     /// The same as [`Producer::publish_each`].
     ///
     /// # Errors
-    /// As `Producer::publish_each`.
+    /// The same as `Producer::publish_each`.
     fn publish_each(
         &mut self,
         count: usize,
         write: impl FnMut(&mut Self::Event, usize),
     ) -> Result<(), Closed>;
 
-    /// Like [`publish`](Self::publish), with a `write` that may fail; nothing is published then.
+    /// Like [`publish`](Self::publish), with a `write` that may fail, in which case nothing is published.
     ///
     /// # Errors
-    /// The outer result is [`Closed`], as from `publish`. The inner one is the error of `write`.
+    /// The outer error is [`Closed`], as for `publish`. The inner error is the one that `write` returned.
     fn publish_if<X>(
         &mut self,
         write: impl FnOnce(&mut Self::Event) -> Result<(), X>,
@@ -56,7 +56,7 @@ pub trait Publisher: sealed::Sealed {
     /// The same as [`Producer::publish_batch`].
     ///
     /// # Errors
-    /// As `Producer::publish_batch`.
+    /// The same as `Producer::publish_batch`.
     fn publish_batch(
         &mut self,
         count: usize,
@@ -66,7 +66,7 @@ pub trait Publisher: sealed::Sealed {
     /// The same as [`Producer::publish_batches`].
     ///
     /// # Errors
-    /// As `Producer::publish_batches`.
+    /// The same as `Producer::publish_batches`.
     fn publish_batches(
         &mut self,
         count: usize,
@@ -77,14 +77,14 @@ pub trait Publisher: sealed::Sealed {
     /// The same as [`Producer::ring_size`].
     fn ring_size(&self) -> usize;
 
-    /// Like [`publish_if`](Self::publish_if), but `write` also learns the event's sequence.
+    /// Like [`publish_if`](Self::publish_if), but `write` also receives the event's sequence.
     #[doc(hidden)]
     fn publish_numbered<X>(
         &mut self,
         write: impl FnOnce(&mut Self::Event, Sequence) -> Result<(), X>,
     ) -> Result<Result<Sequence, X>, Closed>;
 
-    /// Whether other processes can have the ring, too.
+    /// Whether other processes can share the ring.
     #[doc(hidden)]
     fn is_shared(&self) -> bool;
 }

@@ -1,4 +1,4 @@
-//! What a producer can tell about the ring.
+//! Queries about the ring that a producer can answer.
 
 use super::{Producer, ProducerTypes};
 use crate::Sequence;

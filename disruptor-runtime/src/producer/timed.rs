@@ -1,4 +1,4 @@
-//! Publishing that waits for room no longer than a limit.
+//! Publishing with a timeout.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Like [`publish`](Self::publish), but waits no longer than `limit`. With a `limit` of zero it checks
     /// once.
     ///
-    /// It waits as the pipeline's `producer_wait` says; a wait that sleeps may exceed the limit by its pause.
-    /// With several producers it doesn't queue: producers that wait without a limit, or find room first, go
-    /// first.
+    /// It waits using the pipeline's `producer_wait`; a strategy that sleeps may overshoot `limit` by one
+    /// sleep interval. With several producers it doesn't queue: producers that wait without a timeout, or
+    /// find room first, take precedence.
     ///
     /// # Errors
-    /// [`TimedPublishError::Timeout`] or [`TimedPublishError::Closed`]; `write` isn't called then, and no
-    /// sequence is used up.
+    /// [`TimedPublishError::Timeout`] or [`TimedPublishError::Closed`]; `write` isn't called, and no sequence
+    /// is used up.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn publish_within(
         &mut self,
@@ -41,10 +41,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// [`publish_within`](Self::publish_within).
     ///
     /// # Errors
-    /// [`TimedBatchError`]; `write` isn't called then, and no sequence is used up.
+    /// [`TimedBatchError`]; `write` isn't called, and no sequence is used up.
     ///
     /// # Panics
-    /// As `publish_batch`.
+    /// The same as `publish_batch`.
     #[inline]
     pub fn publish_batch_within(
         &mut self,
@@ -63,7 +63,7 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 impl<Types: ProducerTypes> SlowPath<'_, Types> {
-    /// Tries until the limit has passed. It claims slots only when there is room for them, so giving up
+    /// Retries until the timeout expires. It claims slots only when there is room for them, so a timeout
     /// leaves no hole.
     #[cold]
     #[inline(never)]
@@ -75,7 +75,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let begun = Instant::now();
         let mut polls: u32 = 0;
         loop {
-            // Read the clock before the try, so that the last try comes after the limit.
+            // Read the clock before the attempt, so that the last attempt happens after the deadline.
             let left = limit.saturating_sub(begun.elapsed());
             match self.try_claim(count) {
                 Ok(claim) => return Ok(claim),
@@ -85,7 +85,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 }
                 Err(Refused::Full) => {}
             }
-            // A refused claim leaves in `next` where it would have begun.
+            // A refused claim stores in `next` the sequence at which it would have begun.
             let must_pass = self.must_pass(self.claimant.next, count);
             let head = self.memory.head();
             let over = || head.is_closed();

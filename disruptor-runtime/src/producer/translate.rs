@@ -95,10 +95,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// six.
     ///
     /// # Errors
-    /// As `publish`. The arguments are dropped then.
+    /// The same as `publish`. On an error, the arguments are dropped.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn publish_with<Args>(
         &mut self,
@@ -114,10 +114,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Like [`try_publish`](Self::try_publish), with a translator; see [`publish_with`](Self::publish_with).
     ///
     /// # Errors
-    /// As `try_publish`. The arguments are dropped then.
+    /// The same as `try_publish`. On an error, the arguments are dropped.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn try_publish_with<Args>(
         &mut self,
@@ -134,10 +134,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// [`publish_with`](Self::publish_with).
     ///
     /// # Errors
-    /// As `publish_within`. The arguments are dropped then.
+    /// The same as `publish_within`. On an error, the arguments are dropped.
     ///
     /// # Panics
-    /// As `publish`.
+    /// The same as `publish`.
     #[inline]
     pub fn publish_with_within<Args>(
         &mut self,
@@ -155,11 +155,11 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// `args`, in order.
     ///
     /// # Errors
-    /// As `publish_batch`. No item is taken from the iterator then.
+    /// The same as `publish_batch`. On an error, no item is taken from the iterator.
     ///
     /// # Panics
     /// If `translate` or the iterator panics, or if the iterator yields fewer or more items than its
-    /// [`len`](ExactSizeIterator::len) said. None of the batch is published then.
+    /// [`len`](ExactSizeIterator::len) reported. In that case none of the batch is published.
     #[inline]
     pub fn publish_batch_with<Args>(
         &mut self,
@@ -181,10 +181,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// [`publish_batch_with`](Self::publish_batch_with).
     ///
     /// # Errors
-    /// As `try_publish_batch`. No item is taken from the iterator then.
+    /// The same as `try_publish_batch`. On an error, no item is taken from the iterator.
     ///
     /// # Panics
-    /// As `publish_batch_with`.
+    /// The same as `publish_batch_with`.
     #[inline]
     pub fn try_publish_batch_with<Args>(
         &mut self,
@@ -206,10 +206,10 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// [`publish_batch_with`](Self::publish_batch_with).
     ///
     /// # Errors
-    /// As `publish_batch_within`. No item is taken from the iterator then.
+    /// The same as `publish_batch_within`. On an error, no item is taken from the iterator.
     ///
     /// # Panics
-    /// As `publish_batch_with`.
+    /// The same as `publish_batch_with`.
     #[inline]
     pub fn publish_batch_with_within<Args>(
         &mut self,
@@ -232,7 +232,7 @@ impl<Types: ProducerTypes> Producer<Types> {
 /// Writes each event from its arguments.
 ///
 /// # Panics
-/// If `args` yields fewer or more items than the batch has events. The claim is aborted then.
+/// If `args` yields fewer or more items than the batch has events. In that case the claim is aborted.
 #[inline(always)]
 fn each<Event, Args>(
     batch: Batch<'_, Event>,

@@ -5,7 +5,7 @@ use crate::memory::Memory;
 use crate::publication::Publication;
 use crate::wait::{Wait, Waiters};
 
-/// The types that a producer works with: those of its pipeline, and its wait.
+/// The types that a producer works with: its pipeline's types, and its wait strategy.
 pub trait ProducerTypes {
     /// The events.
     type Event;

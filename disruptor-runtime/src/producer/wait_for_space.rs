@@ -10,20 +10,20 @@ use crate::barrier::Barrier;
 use crate::control::State;
 use crate::error::{Closed, TooLarge, TryPublishError};
 use crate::lap::Lap;
-use crate::memory::learn_failure;
+use crate::memory::shared_failure;
 use crate::memory::{AnyMemory, Memory};
 use crate::progress::{self, END, HALT, LAST};
 use crate::publication::{Claimant, Publication, Refused};
-use crate::self_publish::{self, Patience};
+use crate::self_publish::{self, PollerTimeout};
 use crate::sync::{Ordering, fence, thread};
 use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 
 /// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns the claim or the
 /// error to return.
 ///
-/// This is a macro so that the path of a claim that is granted at once stays separate until its event is
-/// written. If a function returned a `Result`, the compiler would merge the paths and test again for each
-/// event what it already knew.
+/// This is a macro so that the fast path, where a claim is granted immediately, stays separate until its
+/// event is written. If a function returned a `Result`, the compiler would merge the paths and repeat, for
+/// each event, a test whose result it already knew.
 macro_rules! granted {
     ($producer:ident.$claim:ident($count:expr), |$slow:ident, $refused:ident| $otherwise:expr) => {
         match $crate::publication::Publication::$claim(
@@ -67,7 +67,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         self.settle();
         let Some(claim) = pending else { return Err(self.closed()) };
         if self.is_beyond_the_last(claim, count) {
-            // No later claim has a sequence either.
+            // The sequences are exhausted for all later claims, too.
             give_up(self.memory, claim, count);
             return Err(self.closed());
         }
@@ -75,28 +75,28 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let mut pending =
             Pending { memory: self.memory, claim, must_pass, count, gates: &mut self.cold.gates };
         let mut polls: u32 = 0;
-        let mut patience = None;
+        let mut timeout = None;
         loop {
             let head = self.memory.head();
-            // Read this before the gates: a claim is given up only if there was no room after the close.
+            // Read this before the gates: a claim is abandoned only if there was no room after the close.
             let closed = head.is_closed();
             let (word, room) = pending.poll();
             if room && grant(self.memory, self.claimant, claim, word) {
                 std::mem::forget(pending);
                 return Ok(claim);
             }
-            // With several producers, others may have made later claims. So a claim stays in place during a
-            // drain, which makes room for it. It is given up once the slowest of the last stages has ended;
-            // later claims then get no room either.
+            // With several producers, others may have made later claims. A claim therefore stays in place
+            // during a drain, which makes room for it. It is abandoned once the slowest of the last stages
+            // has ended; at that point later claims can't get room either.
             if word & (END | HALT) != 0 || is_halted(self.memory) || (closed && !Types::MULTI_PRODUCER) {
                 pending.give_up();
                 return Err(self.closed());
             }
             // Once is enough: the claim doesn't move, nor do this thread's own stages while it waits here.
-            let patience = patience.get_or_insert_with(|| Patience::new(self.memory, must_pass));
-            let left = patience.left();
+            let timeout = timeout.get_or_insert_with(|| PollerTimeout::new(self.memory, must_pass));
+            let left = timeout.left();
             if (polls == 0 && self_publish::refuses(self.memory, must_pass))
-                || (left == Some(Duration::ZERO) && patience.refuses(self.memory, must_pass))
+                || (left == Some(Duration::ZERO) && timeout.refuses(self.memory, must_pass))
             {
                 pending.give_up();
                 return Err(self.closed());
@@ -116,7 +116,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         }
     }
 
-    /// Polls the gates and tries again, for callers that don't wait. Returns the error to report if there is
+    /// Polls the gates and retries, for callers that don't wait. Returns the error to report if there is
     /// still no room.
     #[cold]
     #[inline(never)]
@@ -131,7 +131,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         })
     }
 
-    /// Polls the gates and tries again: this producer's limit may be out of date.
+    /// Polls the gates and retries: this producer's limit may be out of date.
     pub(super) fn poll_and_claim(&mut self, refused: Refused, count: usize) -> Result<Sequence, Refused> {
         self.settle();
         if refused == Refused::Closed {
@@ -183,7 +183,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         fence(Ordering::Acquire);
         let control = &self.memory.cold().control;
         if control.failure().is_none()
-            && let Some(failure) = learn_failure(self.memory)
+            && let Some(failure) = shared_failure(self.memory)
         {
             control.record(failure);
         }
@@ -194,9 +194,9 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
 /// Raises the limit of a claimant that has room, as far as the gates allow. Returns false once the stream is
 /// closed.
 ///
-/// A single producer's limit ends with the claim's lap, by which it finds its slots. A batch that wraps
-/// therefore comes here, and so does the next claim. Nothing that may panic comes between this and the return
-/// to the producer, which must get the lap together with the limit.
+/// A single producer's limit ends with the claim's lap, which it uses to find its slots. A batch that wraps
+/// therefore takes this path, and so does the next claim. Nothing that may panic runs between this and the
+/// return to the producer, which must get the lap together with the limit.
 fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: i64) -> bool {
     let ring = memory.ring() as i64;
     let mut limit = (progress::count(word) + ring).min(LAST);
@@ -205,7 +205,7 @@ fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: 
         limit = limit.min((claim | (ring - 1)) + 1);
     }
     let granted = memory.head().grant(claimant, limit);
-    // A stage that has parked made this claim take the slow path, and the grant has undone that.
+    // A parked stage forced this claim onto the slow path, and the grant has cleared that flag.
     memory.published().notify_dozing();
     granted
 }
@@ -217,8 +217,8 @@ fn wake_if_parked<M: Memory>(memory: &M) {
     }
 }
 
-/// Waits a little, as `wait` says, for the gates to pass `must_pass`: not much longer than `left`, and not
-/// once `over` returns true.
+/// Waits briefly, using `wait`, for the gates to pass `must_pass`. It waits not much longer than `left`, and
+/// stops once `over` returns true.
 #[inline]
 pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
     memory: &M,
@@ -236,13 +236,13 @@ pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
     }
 }
 
-/// True once no more events are handled. The gates' progress words say so, too; but a poller whose closure
-/// runs meanwhile overwrites its word, and may never be polled again.
+/// True once the pipeline is halted. The gates' progress words also carry the halt flag, but a poller whose
+/// closure is running at that moment overwrites its word, and may never be polled again.
 fn is_halted<M: Memory>(memory: &M) -> bool {
     memory.cold().control.state() == State::Halted
 }
 
-/// Gives up a claim that will get no room: the pipeline ends before it.
+/// Abandons a claim that will get no room: the pipeline ends before it.
 fn give_up<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     if M::Head::MULTI_PRODUCER && needs_drop::<M::Event>() {
         memory.cold().control.end.give_up(claim..claim + count as i64);
@@ -252,8 +252,8 @@ fn give_up<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     memory.published().notify();
 }
 
-/// A claim that waits until the gates have passed `must_pass`. It is kept if it gets room, and given up
-/// otherwise. If the producer's wait panics, dropping this turns the claim into a hole.
+/// A claim that waits until the gates have passed `must_pass`. It is kept if it gets room, and abandoned
+/// otherwise. If the producer's wait strategy panics, dropping this turns the claim into a hole.
 struct Pending<'a, M: Memory, G: Barrier<M>> {
     memory: &'a M,
     claim: Sequence,
@@ -269,8 +269,8 @@ impl<M: Memory, G: Barrier<M>> Pending<'_, M, G> {
         (word, progress::count(word) > self.must_pass)
     }
 
-    /// Gives up the claim, as the stages have ended or are about to. If there is room by now, it becomes a
-    /// hole; if not, the pipeline ends before it.
+    /// Abandons the claim, because the stages have ended or are about to. If there is room by now, it becomes
+    /// a hole; if not, the pipeline ends before it.
     fn give_up(mut self) {
         let (_, room) = self.poll();
         self.settle(room);
@@ -304,10 +304,10 @@ impl<M: Memory, G: Barrier<M>> Drop for Pending<'_, M, G> {
                 return self.settle(room);
             }
             thread::sleep(pause);
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_SLEEP);
         }
     }
 }
 
-/// Longest sleep of a claim whose producer's wait has panicked.
-const LONGEST_PAUSE: Duration = Duration::from_millis(1);
+/// The maximum sleep of a claim whose producer's wait strategy has panicked.
+const MAX_SLEEP: Duration = Duration::from_millis(1);

@@ -103,7 +103,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         Self::make_visible(&self.memory, &mut self.claimant, claim, count);
     }
 
-    /// Does the same for a separate claimant.
+    /// Like `commit`, for a separate claimant.
     #[inline(always)]
     pub(super) fn make_visible(
         memory: &Types::Memory,

@@ -1,14 +1,14 @@
-//! How producers that claim at the same time stay out of each other's way.
+//! Backoff that reduces contention between producers that claim at the same time.
 //!
-//! If all of them claim all the time, the cache lines of the counter, the stamps and the slots move from core
-//! to core for each event. A producer that backs off leaves them to another one, which then claims many
-//! sequences in a row: the lines move once for all of these.
+//! If all producers claim continuously, the cache lines of the counter, the stamps and the slots move from
+//! core to core for each event. A producer that backs off leaves the lines to another producer, which then
+//! claims many sequences in a row, so the lines move only once for the whole run.
 //!
-//! If producers do other work between two events, the lines hold up nobody, and a back-off only loses time. A
-//! producer can tell the two cases apart by how much is claimed while it backs off: either more than is
-//! possible if the line moves for each event, or not. So it backs off as long as that pays, and tries it now
-//! and then. All producers try at the same sequences, because three contending producers are still two if one
-//! backs off.
+//! If producers do other work between two events, the cache lines aren't a bottleneck, and a backoff only
+//! wastes time. A producer can tell the two cases apart by how many sequences are claimed while it backs off:
+//! whether that is more than would be possible if the line moved for each event. It backs off as long as that
+//! pays, and otherwise runs a trial from time to time. All producers run their trials at the same sequences,
+//! because if only one of three contending producers backs off, the other two still contend.
 
 use std::time::Duration;
 
@@ -24,11 +24,11 @@ const BACK_OFF: u32 = 100;
 const TRIAL: Sequence = 1 << 12;
 /// Distance between the beginnings of two trials.
 const TRIAL_DISTANCE: Sequence = 1 << 20;
-/// Distance while the stream is young, as producers start one by one.
+/// The distance between trials early in the stream, while producers start one by one.
 const EARLY_TRIAL_DISTANCE: Sequence = 1 << 16;
 /// Highest score: after at most this many back-offs that don't pay, a producer stops backing off.
 const MAX_SCORE: u8 = 16;
-/// Longest time that a claim counts with. If it took longer, the thread lost its core meanwhile.
+/// The maximum claim time that is taken into account. If a claim took longer, the thread was preempted.
 const MAX_CLAIM: Duration = Duration::from_nanos(400);
 
 /// What a thread knows about the claims of other producers.
@@ -39,7 +39,7 @@ struct Contention {
     watch: Stopwatch,
     /// How long a claim takes if its cache line comes from another core; zero if not known yet.
     cost: Duration,
-    /// Score: how many more back-offs paid lately than didn't.
+    /// Score: recent backoffs that paid off, minus those that didn't.
     score: u8,
 }
 
@@ -86,15 +86,15 @@ impl Contention {
         (time < self.cost.saturating_mul(events) * 3 / 2).then(|| self.cost * BACK_OFF)
     }
 
-    /// Takes note of how long a claim took.
+    /// Records how long a claim took.
     fn claimed(&mut self, took: Duration) {
         // A moving average that starts with the first value.
         let before = if self.cost.is_zero() { took } else { self.cost };
         self.cost = (before.min(MAX_CLAIM) * 3 + took.min(MAX_CLAIM)) / 4;
     }
 
-    /// Takes note of how many sequences others claimed during a back-off. If there are none, no other
-    /// producer had a core, and the score stays the same.
+    /// Records how many sequences other producers claimed during a backoff. If they claimed none, no other
+    /// producer was running, and the score stays the same.
     fn backed_off(&mut self, back_off: Duration, events: Sequence) {
         let events = u32::try_from(events).unwrap_or(0);
         if back_off < self.cost.saturating_mul(events) / 2 {
@@ -183,7 +183,7 @@ mod tests {
     fn back_offs_that_stop_paying_end_after_the_highest_score() {
         let mut contention = after(CLAIM);
         (0..1_000).for_each(|_| contention.backed_off(CLAIM * 100, 500));
-        // No other producer had a core.
+        // No other producer was running.
         (0..1_000).for_each(|_| contention.backed_off(CLAIM * 100, 0));
         let mut vain = 0;
         while contention.may_back_off(BETWEEN) {

@@ -22,8 +22,8 @@ pub struct Claimant {
     pub(crate) next: Sequence,
     /// The first sequence that may not be claimed yet, as far as this producer knows.
     pub(crate) limit: Sequence,
-    /// With several producers: whether to leave the cache lines to the others for a moment before the next
-    /// claim, if that pays. A try doesn't wait, and postpones this.
+    /// With several producers: whether to back off briefly before the next claim, if that pays. A `try_` call
+    /// doesn't wait, and postpones the backoff.
     pub(crate) backs_off: bool,
     /// With a single producer: the lap that contains everything it may claim, as far as it knows.
     pub(crate) lap: Lap,
@@ -41,8 +41,8 @@ pub enum Refused {
 /// The producers' side of a ring.
 ///
 /// # Safety
-/// What [`poll`](Self::poll) and [`poll_slow`](Self::poll_slow) report as published has been written and
-/// committed, and these writes happen before the call returns. A granted claim is granted to no other
+/// Everything that [`poll`](Self::poll) and [`poll_slow`](Self::poll_slow) report as published has been
+/// written and committed, and these writes happen before the call returns. A claim is granted to only one
 /// producer.
 pub unsafe trait Publication: Send + Sync {
     /// Whether one or several producers may publish.
@@ -77,9 +77,9 @@ pub unsafe trait Publication: Send + Sync {
     /// Claims `count` slots if the claimant's `limit` allows it.
     fn try_claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused>;
 
-    /// Claims `count` slots. `Err` contains a claim without room, which must be granted later by
-    /// [`grant`](Self::grant) or given up by [`abandon`](Self::abandon); or nothing, if the stream is closed
-    /// and has refused the claim. A caller that waits for room must still check
+    /// Claims `count` slots. `Err` contains a claim without room, which must later be granted by
+    /// [`grant`](Self::grant) or abandoned by [`abandon`](Self::abandon). `Err` contains nothing if the
+    /// stream is closed and has refused the claim. A caller that waits for room must still check
     /// [`is_closed`](Self::is_closed).
     fn claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Option<Sequence>>;
 
@@ -101,10 +101,10 @@ pub unsafe trait Publication: Send + Sync {
     }
 
     /// Makes the next claim of a single producer take the slow path, which wakes the stages that have parked.
-    /// Several producers look for parked stages after each publication instead.
+    /// With several producers, each checks for parked stages after each publication instead.
     fn refuse_next_claim(&self) {}
 
-    /// Gives up a claim for which there was no room before the stream closed.
+    /// Abandons a claim for which there was no room before the stream closed.
     fn abandon(&self, claim: Sequence);
 
     /// Makes claimed and written slots visible.
@@ -136,8 +136,8 @@ pub unsafe trait Publication: Send + Sync {
     fn is_closed(&self) -> bool;
 
     /// True if the next claim will be refused although there may be room: the stream is closed, or a stage
-    /// has parked. This reads a word that other producers don't write while events flow, so it may become
-    /// true a moment later than [`is_closed`](Self::is_closed).
+    /// has parked. This reads a word that other producers don't write on the hot path, so it may become true
+    /// a moment later than [`is_closed`](Self::is_closed).
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
         self.is_closed()

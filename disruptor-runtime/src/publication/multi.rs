@@ -30,7 +30,7 @@ pub struct Stamped<S> {
 struct Ends {
     /// The first sequence that was claimed too late; `i64::MAX` while the stream is open.
     last: AtomicI64,
-    /// The first claim that was given up because it got no room.
+    /// The first claim that was abandoned because it got no room.
     abandoned: AtomicI64,
     producers: AtomicUsize,
 }
@@ -41,8 +41,8 @@ impl<S: Stamps> Stamped<S> {
         Published(self.stamps.stamps())
     }
 
-    /// Takes back what a refused claim has added. Otherwise the count would reach the flags after enough
-    /// tries.
+    /// Rolls back what a refused claim has added. Otherwise the count would reach the flags after enough
+    /// attempts.
     #[cold]
     fn refuse(&self, count: usize) -> Option<Sequence> {
         self.claimed.fetch_sub(count as i64, Ordering::Relaxed);
@@ -285,9 +285,10 @@ mod tests {
         assert!(!backs_off(&claimant));
     }
 
-    /// disruptor-rs runs two locked instructions per event if there are several producers.
+    /// disruptor-rs executes two locked instructions per event if there are several producers.
     ///
-    /// With that defect, a claim would have a second read-modify-write, or a publication would have one.
+    /// If this crate had that defect, a claim would have a second read-modify-write, or a publication would
+    /// have one.
     #[test]
     fn a_claim_takes_one_read_modify_write_and_a_publication_none() {
         // The source of a method's body.

@@ -28,7 +28,7 @@ const fn is_closed(limit: i64) -> bool {
 pub struct Single {
     /// Everything below this is published. Written by the producer, and by a halt.
     cursor: CachePadded<AtomicI64>,
-    /// Everything below this may be claimed, and lies in one lap of the ring. The producer has this cache
+    /// Everything below this may be claimed, and is within one lap of the ring. The producer has this cache
     /// line to itself, so a comparison costs no more than with a private copy, and the very next claim sees a
     /// close from outside.
     limit: CachePadded<AtomicI64>,
@@ -102,7 +102,7 @@ unsafe impl Publication for Single {
     #[inline(always)]
     fn claim_ahead(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused> {
         let claim = self.try_claim(claimant, count)?;
-        // Relaxed: a stage that parks reads it again and again.
+        // Relaxed: a stage that parks polls it repeatedly.
         self.ahead.store(claim + count as i64, Ordering::Relaxed);
         Ok(claim)
     }
@@ -151,7 +151,7 @@ unsafe impl Publication for Single {
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64 {
         let word = Self::poll(self, next, most);
         // The stream was closed from outside, and everything published before that is handled. Don't wait for
-        // the producer, which may be idle for ever. If it is publishing right now, that event comes after the
+        // the producer, which may be idle forever. If it is publishing right now, that event comes after the
         // end.
         if closing && progress::count(word) == next { word | END } else { word }
     }
@@ -168,9 +168,9 @@ unsafe impl Publication for Single {
 
     fn halt(&self) {
         Self::close(self);
-        // A producer that is publishing right now overwrites this: once, or as often as it has claimed ahead
-        // (`producer/each.rs`). Each time costs the stages one batch, as they check the state before they
-        // idle, and before they handle the rest of a batch.
+        // A producer that is publishing right now overwrites this flag: once, or once for each part that it
+        // has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by one batch, because the
+        // stages check the state before they idle, and before they handle the rest of a batch.
         self.cursor.fetch_or(HALT, Ordering::Release);
     }
 

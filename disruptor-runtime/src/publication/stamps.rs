@@ -24,14 +24,14 @@ use crate::sync::{AtomicU32, Ordering, fence};
 const MAX_LATER: i64 = (1 << 10) - 1;
 /// Distance between two stamps of a batch.
 const STAMP_DISTANCE: i64 = 1 << 4;
-/// Most earlier slots that a stamp can record. This is enough to tell the middle of a batch from its
-/// beginning, up to the next stamp.
+/// The maximum number of earlier slots that a stamp can record. This is enough to distinguish the middle of a
+/// batch from its beginning, up to the next stamp.
 const MAX_EARLIER: i64 = (1 << 5) - 1;
 const EARLIER_SHIFT: u32 = 10;
 /// Prefetch distance, in stamps. Every stamp of a batch but the first prefetches the line this far ahead.
-/// Single events are as fast without.
+/// Single events gain nothing from prefetching.
 const PREFETCH_DISTANCE: usize = 8 * LINE / size_of::<u32>();
-/// The slot was claimed, but its producer gave up while writing.
+/// The slot was claimed, but its producer aborted the claim.
 const HOLE: u32 = 1 << 15;
 /// Readers must stop here.
 const STOP: u32 = 1 << 16;
@@ -150,7 +150,7 @@ impl<'a> Published<'a> {
         // Release: pairs with the fence in `poll`: readers that see the stamp also see the slots of the
         // batch.
         self.slot(sequence).store(stamp, Ordering::Release);
-        // In a small ring, readers may still be there.
+        // In a small ring, readers may still be using that cache line.
         if before > 0 && 4 * PREFETCH_DISTANCE <= self.0.len() {
             prefetch((&raw const *self.slot(sequence + PREFETCH_DISTANCE as i64)).cast());
         }
@@ -174,17 +174,18 @@ impl<'a> Published<'a> {
         }
     }
 
-    /// Ends the claims of producers that have died. Returns the next sequence to claim, which follows the last
-    /// published one; before that, what they haven't published becomes holes. Calls `restore` for each slot
-    /// that they may have been writing. Stages may be reading meanwhile. `claims` is at most one lap.
+    /// Ends the claims of producers that have died. Returns the next sequence to claim, which follows the
+    /// last published one; unpublished slots before it become holes. Calls `restore` for each slot that the
+    /// producers may have been writing. Stages may be reading meanwhile. `claims` is at most one lap.
     ///
-    /// Returns `None` if it meets a stop: no stage waits for a claim then.
+    /// Returns `None` if it finds a stop flag, in which case no stage waits for a claim.
     pub(super) fn take_over(
         self,
         claims: Range<Sequence>,
         restore: &mut dyn FnMut(Sequence),
     ) -> Option<Sequence> {
-        // Also after a stamp of a batch that isn't complete, as it would count once the slot is claimed again.
+        // This also includes stamps of an incomplete batch, because they would become valid once the slot is
+        // claimed again.
         let last = claims.clone().rev().find(|sequence| self.stamp(*sequence).1);
         let settled = last.map_or(claims.start, |last| last + 1);
         let published =
@@ -199,7 +200,7 @@ impl<'a> Published<'a> {
             let end = (next..settled).find(|sequence| begins_here(*sequence)).unwrap_or(settled);
             // Backwards: readers wait for the first slot, and must not see the stamps after it.
             for unfinished in (next..end).rev() {
-                // First, so that the next producer restores it if this one dies here.
+                // Restore first, so that the next producer restores the slot if this one dies here.
                 restore(unfinished);
                 self.mark_holes(unfinished, 1);
             }
@@ -212,9 +213,9 @@ impl<'a> Published<'a> {
     /// Makes every reader stop where it is.
     pub(super) fn stop(self) {
         for stamp in self.0 {
-            // Keeps the rest of the stamp, so that later stages still see a hole. A producer may overwrite it
-            // with its own stamp. Release: pairs with the fence in `poll`: a thread that this stops, directly
-            // or through a stage that saw it, sees the state that says why.
+            // Keeps the rest of the stamp, so that downstream stages still see a hole. A producer may
+            // overwrite it with its own stamp. Release: pairs with the fence in `poll`: a thread that this
+            // stops, directly or through a stage that saw it, sees the state that gives the reason.
             stamp.fetch_or(STOP, Ordering::Release);
         }
     }
@@ -227,7 +228,7 @@ impl<'a> Published<'a> {
         made_for_it && stamp & HOLE != 0
     }
 
-    /// True if the sequence was published or given up, even if a stop comes before it. No later sequence may
+    /// True if the sequence was published or aborted, even if a stop comes before it. No later sequence may
     /// have been claimed in its slot.
     pub(super) fn is_settled(self, sequence: Sequence) -> bool {
         let settled = self.stamp(sequence).1 || self.batch_end_around(sequence).is_some();
@@ -252,8 +253,8 @@ impl<'a> Published<'a> {
         word
     }
 
-    /// Returns how far batches without holes and stops follow one another. `next` must be the beginning of a
-    /// batch.
+    /// Returns the end of the run of consecutive batches without holes or stops. `next` must be the beginning
+    /// of a batch.
     #[inline(always)]
     fn scan_plain(self, next: Sequence, end: Sequence) -> Sequence {
         let mut seen = next;
@@ -314,7 +315,7 @@ impl<'a> Published<'a> {
             if made_for_it {
                 let before = i64::from(stamp >> EARLIER_SHIFT) & MAX_EARLIER;
                 // If `next` is the first slot of the batch, only its own stamp counts, which is stored last.
-                // If a reader went on without it, that stamp could overwrite the one of the slot's next
+                // If a reader continued without it, that stamp could overwrite the stamp of the slot's next
                 // producer.
                 return (before > ahead).then(|| next + ahead + 1 + (i64::from(stamp) & MAX_LATER));
             }
@@ -400,8 +401,8 @@ mod tests {
         assert_eq!(published.poll(1500, 4096), 4096);
     }
 
-    /// A process dies while one of its producers publishes a batch, after each of the batch's stamps. Other
-    /// claims before and after it are published, given up or only written.
+    /// A process dies while one of its producers publishes a batch, after each of the batch's stamps in turn.
+    /// Other claims before and after it are published, aborted or only written.
     #[test]
     fn claims_of_dead_producers_end_and_published_events_stay() {
         for (others, stamped) in [(0, 0), (2, 1), (40, 0), (40, 1), (40, 3)] {

@@ -1,4 +1,5 @@
-//! Limits the reports about a stage's errors: the longer a burst of errors, the fewer of them are reported.
+//! Rate-limits the reports about a stage's errors: the longer a burst of errors, the fewer of them are
+//! reported.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use crate::sync::PoisonError;
 use crate::sync::process::Mutex;
 
 /// After this time without errors, the next error of a stage is reported again.
-const QUIET: Duration = Duration::from_secs(60);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// The current bursts of errors, for each stage and kind.
 #[derive(Debug, Default)]
@@ -37,19 +38,19 @@ impl Bursts {
         self.count(stage, Kind::Skipped, events as u64, Instant::now())
     }
 
-    /// Does the same for events that are withheld.
+    /// Like `skipped`, for events that are withheld.
     pub(super) fn withheld(&self, stage: &'static str, events: usize) -> Option<u64> {
         self.count(stage, Kind::Withheld, events as u64, Instant::now())
     }
 
-    /// Does the same for a batch that is tried again, and returns the number of batches.
+    /// Like `skipped`, for a batch that is retried. Returns the number of batches.
     pub(super) fn rewound(&self, stage: &'static str) -> Option<u64> {
         self.count(stage, Kind::Rewound, 1, Instant::now())
     }
 
     fn count(&self, stage: &'static str, kind: Kind, amount: u64, now: Instant) -> Option<u64> {
         let mut bursts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        bursts.retain(|burst| now.saturating_duration_since(burst.last) < QUIET);
+        bursts.retain(|burst| now.saturating_duration_since(burst.last) < QUIET_PERIOD);
         let known = bursts.iter().position(|burst| (burst.stage, burst.kind) == (stage, kind));
         let at = known.unwrap_or_else(|| {
             bursts.push(Burst { stage, kind, errors: 0, unreported: 0, last: now });

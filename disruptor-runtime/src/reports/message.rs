@@ -1,4 +1,4 @@
-//! A report on its way to the `tracing` subscriber.
+//! A report that is queued for the `tracing` subscriber.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! What a pipeline reports to `tracing`. Without the feature `tracing`, all of this compiles to nothing.
 //!
-//! Stages and producers never call the subscriber themselves, because a log may be a pipeline, too. A
-//! publishing thread may then hold the subscriber's lock while it waits for a stage. So they only queue a
-//! message, and a separate thread, for which nobody waits, delivers it.
+//! Stages and producers never call the subscriber themselves, because the logger may itself be a pipeline. A
+//! publishing thread could then hold the subscriber's lock while it waits for a stage. They therefore only
+//! queue a message, and a separate thread, which nobody waits for, delivers it.
 
 #[cfg(feature = "tracing")]
 mod bursts;
@@ -29,13 +29,13 @@ pub(crate) enum Report<'a> {
     Failed(&'a Failure),
     /// A stage skips this number of events because its handler failed on them.
     Skipped(&'a Fault<'a>, usize),
-    /// A stage withholds this number of events from later stages because its handler failed on them.
+    /// A stage withholds this number of events from downstream stages because its handler failed on them.
     Withheld(&'a Fault<'a>, usize),
-    /// A stage tries its batch again after this pause.
+    /// A stage retries its batch after this delay.
     Rewound(&'a Fault<'a>, Duration),
     /// The total number of offered events that were dropped.
     Dropped(u64),
-    /// The pipeline takes no more events.
+    /// The pipeline accepts no more events.
     Draining,
     /// The pipeline is halted.
     Halting,
@@ -45,11 +45,11 @@ pub(crate) enum Report<'a> {
     Ended,
 }
 
-/// True if a count has reached another power of two. Reporting only then reports the first case, and later
-/// ones less and less often.
+/// True if a count has reached another power of two. Reporting only at those points covers the first
+/// occurrence, and later ones less and less often.
 ///
-/// This also ends loops. If a log line fails, the report about it is a log line that may fail, too, but there
-/// are always fewer reports than failures.
+/// This also breaks feedback loops. If a log line fails, the report about it is another log line that may
+/// fail, but there are always fewer reports than failures.
 pub(crate) fn has_doubled(before: u64, after: u64) -> bool {
     before.checked_ilog2() != after.checked_ilog2()
 }

@@ -1,4 +1,4 @@
-//! The thread that calls the subscribers. The process has one, which the first report starts.
+//! The thread that calls the subscribers. There is one per process, started by the first report.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use crate::placement;
 use crate::sync::PoisonError;
 use crate::sync::process::{Condvar, Mutex, MutexGuard, thread};
 
-/// How many messages may wait for a slow subscriber. Further ones are lost.
-const MOST_WAITING: usize = 1024;
+/// How many messages may be queued for a slow subscriber. Further messages are dropped.
+const MAX_QUEUED_MESSAGES: usize = 1024;
 
 /// How long [`flush`] waits for a subscriber that delivers nothing.
-const PATIENCE: Duration = Duration::from_millis(100);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue::new());
 static CHANGED: Condvar = Condvar::new();
@@ -21,7 +21,7 @@ struct Queue {
     waiting: VecDeque<Message>,
     sent: u64,
     delivered: u64,
-    /// The number of messages that found no room.
+    /// The number of messages that were dropped because the queue was full.
     lost: u64,
     /// The thread that delivers, once it has started.
     reporter: Option<thread::ThreadId>,
@@ -46,7 +46,7 @@ pub(super) fn send(message: Message) {
         let Ok(reporter) = started else { return };
         queue.reporter = Some(reporter.thread().id());
     }
-    if queue.waiting.len() == MOST_WAITING {
+    if queue.waiting.len() == MAX_QUEUED_MESSAGES {
         queue.lost += 1;
         return;
     }
@@ -65,7 +65,7 @@ pub(super) fn flush() {
     let last = queue.sent;
     while queue.delivered < last {
         let before = queue.delivered;
-        let waited = CHANGED.wait_timeout(queue, PATIENCE).unwrap_or_else(PoisonError::into_inner);
+        let waited = CHANGED.wait_timeout(queue, FLUSH_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
         queue = waited.0;
         if waited.1.timed_out() && queue.delivered == before {
             return;

@@ -1,13 +1,13 @@
 //! Signals that several processes share.
 //!
-//! A lock can't lie in shared memory: a process that dies would keep it. So `waiters` has a flag for threads
-//! and one for tasks, and threads sleep on a count that rises with each wake-up. Whoever wakes clears the
-//! flags first and raises the count then. A thread reads the count, sets its flag, and sleeps only while the
-//! count is what it has read. If its flag was cleared too early, the count rises after that, and it doesn't
-//! sleep.
+//! A lock can't live in shared memory: a process that dies would never release it. So `waiters` has a flag
+//! for threads and one for tasks, and threads sleep on a counter that each wake-up increments. A waker first
+//! clears the flags and then increments the counter. A thread reads the counter, sets its flag, and sleeps
+//! only while the counter still has the value that it read. If its flag was cleared too early, the counter is
+//! incremented afterwards, so the thread doesn't sleep.
 //!
-//! A process that dies between the two steps, or before it looks at the flags, wakes nobody. The other
-//! processes notice the death, and [wake all](Signal::wake_anyway).
+//! A process that dies between the two steps, or before it checks the flags, wakes nobody. The other
+//! processes notice the death, and [wake all waiters](Signal::wake_anyway).
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const TASKS: u32 = 1 << 1;
 impl Signal<'_> {
     /// Wakes the waiters of all processes.
     pub(super) fn wake_processes(self, segment: &dyn Segment) {
-        // Relaxed: the rise of the count, which follows, publishes it.
+        // Relaxed: the increment of the counter, which follows, publishes it.
         let waiters = self.waiting.waiters.swap(0, Ordering::Relaxed);
         self.waiting.moved.raise();
         if waiters & TASKS != 0 {
@@ -47,7 +47,7 @@ impl Signal<'_> {
         }
     }
 
-    /// Does for several processes what [`park_after`](Self::park_after) does for one.
+    /// The multi-process version of [`park_after`](Self::park_after).
     pub(super) fn park_between(
         self,
         settling: Option<Duration>,
@@ -69,7 +69,8 @@ impl Signal<'_> {
         if moved.count() == seen && !ready() {
             moved.sleep(seen, limit);
         }
-        // Without a wake-up the flag stays, and the next publication wakes nobody in vain.
+        // Without a wake-up the flag stays set, which only costs the next publication a needless wake-up
+        // call.
         moved.count() != seen
     }
 

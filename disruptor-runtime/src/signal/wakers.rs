@@ -26,8 +26,8 @@ impl WaiterId {
 pub(super) struct Wakers(BTreeMap<WaiterId, Waker>);
 
 impl Wakers {
-    /// Wakes them all. A waker is foreign code, so no lock is held while it runs. If it panics, the others
-    /// are woken all the same, and the thread that moved the word isn't affected.
+    /// Wakes them all. A waker is foreign code, so no lock is held while it runs. If one panics, the others
+    /// are still woken, and the thread that moved the word isn't affected.
     pub(super) fn wake(self) {
         for waker in self.0.into_values() {
             quietly(|| waker.wake());
@@ -36,8 +36,8 @@ impl Wakers {
 }
 
 impl Signal<'_> {
-    /// Registers a waker, which replaces an earlier one of the same waiter, unless `ready` returns true.
-    /// Returns what `ready` returned; if true, this waiter has no waker here any more.
+    /// Registers a waker, replacing the same waiter's earlier waker, unless `ready` returns true. Returns the
+    /// result of `ready`; if that is true, the waiter has no waker registered here.
     ///
     /// The next [`notify`](Self::notify) calls the waker once and removes it.
     #[cold]
@@ -159,7 +159,7 @@ mod tests {
         returns.0.get().register(waiter, &Waker::from(Arc::clone(&returns)), || false);
         returns.0.get().notify();
         assert_eq!(returns.1.load(Ordering::Relaxed), 1);
-        // Otherwise its own waker would keep it alive for ever.
+        // Otherwise its own waker would keep it alive forever.
         let left = std::mem::take(&mut *lock(&returns.0.parking.wakers));
         assert_eq!(left.0.len(), 1);
         drop(left);

@@ -1,17 +1,17 @@
-//! Short rests that let events gather, where that makes a dense stream faster.
+//! Short delays ("rests") that let events accumulate, when that speeds up a dense stream.
 //!
-//! A stage that polls again after every few events takes the cache lines of the polled word and of the slots
-//! away from their writer each time. Both threads then run in step, and each event costs the transfer of a
-//! line between cores. If the stage rests for a moment, the writer keeps its lines meanwhile, and they move
-//! once for hundreds of events.
+//! A stage that polls after every few events takes the cache lines of the polled word and of the slots away
+//! from their writer each time. Both threads then run in lockstep, and each event costs a cache line transfer
+//! between cores. If the stage rests for a moment, the writer keeps its lines meanwhile, and they move once
+//! for hundreds of events.
 //!
-//! Where such transfers are not the bottleneck, a rest only adds latency. A stage can't see what limits the
-//! other threads, so it tries: it handles a few batches without rests and a few with them, and measures the
-//! stream. It rests while that makes the stream at least 1.5 times as fast.
+//! When such transfers are not the bottleneck, a rest only adds latency. A stage can't see what limits the
+//! other threads, so it runs a trial: it handles a few batches without rests and a few with them, and
+//! measures the throughput. It rests as long as that makes the stream at least 1.5 times as fast.
 //!
-//! Where threads share a core, events gather while other threads have it. The stage then finds a large batch,
-//! after it a smaller one, and so on, and each poll takes the line from the writer for fewer events. So it
-//! yields as soon as the first small batch is done, which it would do soon in any case.
+//! When threads share a core, events accumulate while the other threads run. The stage then finds a large
+//! batch, followed by smaller and smaller ones, and each poll takes the line from the writer for fewer
+//! events. So it yields as soon as the first small batch is done; it would have yielded soon anyway.
 
 use std::time::{Duration, Instant};
 
@@ -21,29 +21,29 @@ use crate::prefetch::LINE;
 use crate::sync::{Stopwatch, spin_for, thread};
 use crate::wait::Wait;
 
-/// What a stage polls, and from which rate on rests may help there.
+/// What a stage polls, and the event rate above which rests may help.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source {
-    /// Smaller batches don't count: their events don't come as a stream.
+    /// Smaller batches don't count: their events don't arrive as a stream.
     least: i64,
     /// Only batches that the stage's first poll finds count.
     at_once: bool,
-    /// Events per second. In a thinner stream, cache lines hold up nobody.
+    /// Events per second. In a sparser stream, cache lines aren't a bottleneck.
     dense: f64,
     /// How much faster rests must make the stream.
     gain: f64,
 }
 
 impl Source {
-    /// A cursor or progress word. Its writer goes on while the line is on its way, so several events come at
-    /// a time.
+    /// A cursor or progress word. Its writer continues while the line is in transit, so several events arrive
+    /// at a time.
     const WORD: Self = Self { least: 4, at_once: true, dense: 20e6, gain: 1.5 };
-    /// The same with events of half a cache line or more. Nearly each one moves a line, so threads that run
-    /// in step on distant cores reach only some 10 M events/s.
+    /// Like `WORD`, with events of half a cache line or more. Nearly every event moves a line, so threads
+    /// that run in lockstep on distant cores reach only about 10 M events/s.
     const WORD_WITH_LARGE_EVENTS: Self = Self { dense: 5e6, ..Self::WORD };
-    /// The stamps of several producers. A producer among others waits until all see its last event, and so
-    /// waits for the stage's cache lines at each event. Even a single producer then reaches only 2 to 10 M
-    /// events/s, one by one.
+    /// The stamps of several producers. Each of them waits until all cores see its last event, so it waits
+    /// for the stage's cache lines at each event. Even with only one active producer, publishing one by one
+    /// then reaches only 2 to 10 M events/s.
     const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
 
     /// Returns the source of a stage with events of this type, which polls stamps or a word.
@@ -57,8 +57,8 @@ impl Source {
     }
 }
 
-/// With batches from this size on, stage and writer don't run in step.
-const LARGE: i64 = 512;
+/// With batches of this size or larger, the stage and the writer don't run in lockstep.
+const LARGE_BATCH: i64 = 512;
 /// The best of 0.4 to 12 µs: docs/performance.md.
 const REST: Duration = Duration::from_micros(2);
 /// The number of small batches in a turn. The stage reads the clock at each turn's end.
@@ -77,7 +77,7 @@ enum Then {
 pub(crate) struct AdaptivePause {
     enabled: bool,
     gives_way: bool,
-    /// No small batch has come since the last large one.
+    /// There has been no small batch since the last large one.
     after_large_batch: bool,
     trials: Trials,
     rests: bool,
@@ -88,14 +88,14 @@ pub(crate) struct AdaptivePause {
 }
 
 impl Source {
-    /// Returns the same source, but rests need to make the stream only this much faster.
+    /// Returns the same source with a different minimum speed-up for rests.
     pub(crate) const fn with_gain(self, gain: f64) -> Self {
         Self { gain, ..self }
     }
 }
 
 impl AdaptivePause {
-    /// Creates the state for a stage, as far as its wait allows rests.
+    /// Creates the state for a stage, taking into account whether its wait strategy allows rests.
     pub(crate) fn new(wait: &impl Wait, source: Source) -> Self {
         let (enabled, gives_way) = (wait.gathers(), wait.gathers() && wait.gives_way());
         let (trials, lap) = (Trials::new(source), Stopwatch::NONE);
@@ -104,7 +104,8 @@ impl AdaptivePause {
 
     /// Call this after a batch that left no events waiting. `at_once` is true if the stage's first poll found
     /// the batch. Rests after a small batch, if rests have proved useful.
-    // `source` is a parameter and no field, so that the compiler sees a constant and needn't load it.
+    // `source` is a parameter rather than a field, so that the compiler sees a constant and doesn't have to
+    // load it.
     #[inline(always)]
     pub(crate) fn after_batch(
         &mut self,
@@ -114,7 +115,7 @@ impl AdaptivePause {
         counters: &Counters,
     ) {
         let size = end - next;
-        if size >= LARGE {
+        if size >= LARGE_BATCH {
             self.after_large_batch = true;
         } else if size >= source.least && (at_once || !source.at_once) {
             self.after_small_batch(end, counters);
@@ -155,7 +156,7 @@ impl AdaptivePause {
         } else if self.gives_way && after_large_batch && self.trials.turns.is_none() {
             Then::Yield
         } else {
-            // Also during a trial, which must measure the stream without yields.
+            // This also applies during a trial, which must measure the stream without yields.
             Then::Poll
         }
     }
@@ -169,7 +170,7 @@ struct Trials {
     gain: f64,
     /// The result of the last trial.
     worth_it: bool,
-    /// The time since the last trial, and the time from it to the next one.
+    /// The time since the last trial, and the interval between that trial and the next.
     elapsed: Duration,
     interval: Duration,
     /// The finished turns of the current trial, and the number of pairs in which the turn with rests was
@@ -181,14 +182,14 @@ struct Trials {
 }
 
 impl Trials {
-    /// A trial has three pairs of turns, one without rests and one with them. Two pairs decide, since another
-    /// thread may get the core in one.
+    /// A trial has three pairs of turns, each with one turn without rests and one with them. Two pairs
+    /// decide, because the thread may be preempted during one pair.
     const TURNS: u32 = 6;
-    const ENOUGH: u32 = 2;
-    /// The time between trials: while rests pay off; and, while they don't, at first and at most.
-    const WHILE_WORTH: Duration = Duration::from_millis(10);
-    const FIRST: Duration = Duration::from_millis(1);
-    const LAST: Duration = Duration::from_secs(1);
+    const PAIRS_TO_WIN: u32 = 2;
+    /// The time between trials: while rests pay off, and the initial and maximum time while they don't.
+    const INTERVAL_WHILE_RESTING: Duration = Duration::from_millis(10);
+    const MIN_INTERVAL: Duration = Duration::from_millis(1);
+    const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
     /// Begins the first trial at once.
     fn new(source: Source) -> Self {
@@ -230,7 +231,7 @@ impl Trials {
         }
     }
 
-    /// Records a turn in which the stream was thin, if only for a moment. Its time says nothing about cache
+    /// Records a turn in which the stream was sparse, if only for a moment. Its time says nothing about cache
     /// lines, so a running trial has no result.
     fn thin(&mut self, time: Duration) -> bool {
         self.elapsed += time;
@@ -240,7 +241,7 @@ impl Trials {
             self.decide();
         }
         if before {
-            // Other threads may have had the core, so the next trial begins as soon as the stream is dense
+            // The thread may have been preempted, so the next trial begins as soon as the stream is dense
             // again.
             self.interval = Duration::ZERO;
         }
@@ -248,12 +249,12 @@ impl Trials {
     }
 
     fn decide(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.worth_it, self.faster >= Self::ENOUGH);
+        let before = std::mem::replace(&mut self.worth_it, self.faster >= Self::PAIRS_TO_WIN);
         self.elapsed = Duration::ZERO;
         self.interval = match (before, self.worth_it) {
-            (_, true) => Self::WHILE_WORTH,
-            (true, false) => Self::FIRST,
-            (false, false) => (self.interval * 2).clamp(Self::FIRST, Self::LAST),
+            (_, true) => Self::INTERVAL_WHILE_RESTING,
+            (true, false) => Self::MIN_INTERVAL,
+            (false, false) => (self.interval * 2).clamp(Self::MIN_INTERVAL, Self::MAX_INTERVAL),
         };
         self.worth_it
     }
@@ -267,8 +268,8 @@ mod tests {
 
     const EVENTS: f64 = 320.0;
 
-    /// Runs turns for the time `long`, at these rates without and with rests, in millions of events per
-    /// second. Returns the share of the time that was spent in turns with rests.
+    /// Runs turns for the duration `long`, at these rates without and with rests, in millions of events per
+    /// second. Returns the fraction of the time that was spent in turns with rests.
     fn part_with_rests(trials: &mut Trials, without: f64, with: f64, long: Duration) -> f64 {
         let (mut rests, mut time, mut rested) = (false, Duration::ZERO, Duration::ZERO);
         while time < long {
@@ -322,7 +323,7 @@ mod tests {
         assert!(part_with_rests(&mut trials, 40.0, 200.0, Duration::from_millis(50)) > 0.98);
         assert!(part_with_rests(&mut trials, 200.0, 200.0, Duration::from_secs(1)) < 0.02);
         assert!(part_with_rests(&mut trials, 40.0, 200.0, Duration::from_secs(10)) > 0.85);
-        // The stream suddenly becomes thin.
+        // The stream suddenly becomes sparse.
         let turn = Duration::from_micros(100);
         assert!(trials.turn(turn.as_secs_f64() * 200e6, turn));
         assert!(!trials.turn(turn.as_secs_f64() * 10e6, turn));
@@ -353,7 +354,7 @@ mod tests {
             rates[lull] = 1.0;
             let trials = trial(rates);
             assert!(!trials.worth_it, "turn {lull}");
-            assert_eq!(trials.interval, Trials::FIRST, "turn {lull}");
+            assert_eq!(trials.interval, Trials::MIN_INTERVAL, "turn {lull}");
         }
     }
 

@@ -7,14 +7,14 @@ use crate::failure::BoxError;
 
 /// Several handlers as one: each event goes to the first, then to the next, and so on.
 ///
-/// If one returns an error, the handlers after it don't see the event (unless a retry brings it again), and
-/// the stage's `on_error` decides. A part of a batch is released when all handlers release it after the same
-/// event; each is asked. If any of them withholds an event, later stages don't see it. The other handlers do,
-/// as they belong to the same stage.
+/// If one handler returns an error, the handlers after it don't see the event (unless a retry redelivers it),
+/// and the stage's `on_error` decides. Part of a batch is released when all handlers release it after the
+/// same event; every handler is asked. If any of them withholds an event, downstream stages don't see it. The
+/// other handlers do see it, because they belong to the same stage.
 ///
 /// In a declaration, `a + b` puts two stages on one thread: `b` sees a batch when `a` has finished it, and
-/// each has its own place in the topology and its own `on_error`. `All` makes one stage of handlers that take
-/// turns event by event.
+/// each has its own position in the topology and its own `on_error`. `All`, in contrast, combines handlers
+/// into one stage, and they take turns event by event.
 ///
 /// ```
 /// use disruptor_runtime::{All, Handler};
@@ -82,7 +82,8 @@ macro_rules! all_of {
     ($($handler:ident $field:tt)*) => {
         all!(HandlerMut &mut: $($handler $field)*;);
         all! { Handler: $($handler $field)*;
-            // Closures answer with their return value, so `releases` and `withholds` aren't enough.
+            // Closures release and withhold through their return value, so `releases` and `withholds` aren't
+            // enough.
             #[inline]
             fn handle(&mut self, event: &Event, sequence: Sequence, end: bool) -> Result<Verdict, BoxError> {
                 let (mut release, mut withhold) = (true, false);

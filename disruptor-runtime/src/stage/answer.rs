@@ -1,16 +1,16 @@
-//! The type of a closure's errors, where the closure leaves it open.
+//! Infers a closure's error type when the closure leaves it unconstrained.
 //!
-//! `|raw| { out.send(raw)?; Ok(()) }` doesn't say what its errors are: `?` could make any error of them. The
-//! expansion puts `answer(…).disruptor_answer()` around such an `Ok(())`. The compiler takes the first method
-//! below if the type is open, and so makes it [`BoxError`]; and the second one if something has said the
-//! type.
+//! `|raw| { out.send(raw)?; Ok(()) }` doesn't determine its error type: `?` could convert into any type. The
+//! expansion wraps such an `Ok(())` in `answer(…).disruptor_answer()`. If the type is unconstrained, the
+//! compiler picks the first method below, which makes it [`BoxError`]. If the type is already known, it picks
+//! the second.
 
 use crate::sync::Cell;
 use std::ops::Deref;
 
 use crate::failure::BoxError;
 
-/// A result whose error type may be open.
+/// A result whose error type may be unconstrained.
 pub struct Answer<R>(Said<R>);
 
 /// A result whose error type is known, and isn't [`BoxError`].

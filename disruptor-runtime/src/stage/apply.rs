@@ -5,7 +5,7 @@ use super::{HandlerSlot, Release};
 use crate::Sequence;
 use crate::failure::BoxError;
 
-/// What wraps a handler, for any type of event.
+/// A wrapper around a handler, independent of the event type.
 pub trait Bound {
     /// The type that holds the handler.
     type HandlerSlot: HandlerSlot;
@@ -17,14 +17,14 @@ pub trait Bound {
     fn into_handler_slot(self) -> Self::HandlerSlot;
 }
 
-/// A handler with its way of being called.
+/// A handler together with its calling convention.
 ///
 /// # Safety
 /// `apply` and `picks` touch only those parts of the given events that the stage's declaration names. If
 /// several workers handle the same events, no two pick the same event, unless they only read.
 pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
-    /// True if the handler learns where batches end. What it does there (a sync, a flush) is then part of
-    /// handling the whole batch, so no event counts as handled before the batch's end.
+    /// True if the handler is told where batches end. What it does at that point (a sync, a flush) is part of
+    /// handling the whole batch, so no event counts as handled before the batch ends.
     const ATOMIC_BATCHES: bool;
 
     /// True if some events of a batch may be for other workers.
@@ -61,20 +61,21 @@ pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
         let _ = (size, backlog);
     }
 
-    /// Called when nothing has come for as long as the wait says. `next` is the next sequence to handle.
+    /// Called when no event has arrived within the wait strategy's timeout. `next` is the next sequence to
+    /// handle.
     fn timeout(&mut self, next: Sequence) {
         let _ = next;
     }
 
-    /// Handles `events`, of which the first has the sequence `first`. `closes` is true if the batch ends with
+    /// Handles `events`, the first of which has the sequence `first`. `closes` is true if the batch ends with
     /// them. Keeps the current sequence in `at`, in case the handler panics.
     ///
     /// Returns after the first event that is released or withheld, even if some of `events` are left, with
-    /// `at` after that event. No reference to events below `at` is left then.
+    /// `at` just after that event. At that point no reference to events below `at` remains.
     ///
     /// # Safety
-    /// The events are valid. During the call, nobody else reads what the stage writes of them, or writes what
-    /// it reads.
+    /// The events are valid. During the call, nobody else reads the parts that the stage writes, or writes
+    /// the parts that it reads.
     unsafe fn apply(
         &mut self,
         events: *mut [E],
@@ -143,7 +144,7 @@ macro_rules! inside {
             closes: bool,
             at: &mut $crate::Sequence,
         ) -> Result<$crate::stage::Verdict, $crate::stage::Failed> {
-            // SAFETY: the caller guarantees the same.
+            // SAFETY: the caller upholds the same contract.
             unsafe { self.apply.apply(events, first, closes, at) }
         }
     };
@@ -151,8 +152,8 @@ macro_rules! inside {
 
 pub(crate) use inside;
 
-/// Calls `handle` for each event, up to the first that it releases or withholds. Keeps `at` right even if
-/// `handle` panics.
+/// Calls `handle` for each event, up to the first one that it releases or withholds. Keeps `at` accurate even
+/// if `handle` panics.
 ///
 /// # Safety
 /// `events` is valid for whatever `handle` does with each element.

@@ -1,10 +1,10 @@
-//! One batch of a stage: handles its events in slices, around gaps, and goes on after an error as the stage's
-//! policy decides.
+//! One batch of a stage: handles its events in slices, around gaps, and continues after an error as the
+//! stage's policy decides.
 //!
-//! A gap is a sequence whose event the stage must not see: a producer has given up its slot, or an earlier
-//! stage has withheld the event. Most batches have no gaps, and a flag in the progress word announces those
-//! that may. These batches have a code path of their own, which also handles a batch after an error. So the
-//! handler's code is compiled only twice.
+//! A gap is a sequence whose event the stage must not see: a producer has aborted its claim, or an upstream
+//! stage has withheld the event. Most batches have no gaps, and a flag in the progress word announces the
+//! batches that may have some. These have their own code path, which also handles a batch after an error, so
+//! the handler's code is compiled only twice.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use super::outcome::Verdict;
 use super::recovery::{Recovery, Resume};
 use super::{Apply, At, Failed, OnError, Release, Stage};
 use crate::Sequence;
-use crate::marks::{LEAST_MARKS, Marks};
+use crate::marks::{MIN_MARKS, Marks};
 use crate::memory::{Memory, StageWords};
 use crate::progress::{self, HOLES};
 use crate::publication::Publication;
@@ -24,65 +24,68 @@ pub(crate) struct Place {
     pub(crate) next: Sequence,
     /// The event being handled.
     pub(super) at: Sequence,
-    /// The progress words of earlier stages. After the first gap, only of those that may withhold events.
+    /// The progress words of upstream stages. After the first gap, only the stages that may withhold events
+    /// are kept.
     before: Vec<usize>,
     /// True after the first gap.
     gaps: bool,
-    /// For a stage that sees gaps first or makes them: from this sequence on, every stage has passed the last
-    /// gap.
-    whole_from: Sequence,
+    /// For a stage that is the first to see gaps, or that creates them: from this sequence on, every stage
+    /// has passed the last gap.
+    gap_free_from: Sequence,
     /// The number of events that the stage has withheld since it last stored its word.
     withheld: usize,
 }
 
 impl Place {
-    /// Creates the position of a stage that handles `next` next, after the stages with these progress words.
+    /// Creates the position of a stage whose next sequence is `next`, downstream of the stages with these
+    /// progress words.
     pub(crate) fn new(next: Sequence, before: Vec<usize>) -> Self {
         Self { next, before, ..Self::default() }
     }
 
-    /// Does the same at the start of a stage's thread.
+    /// Like `new`, for the start of a stage's thread.
     ///
-    /// If the stage ran in another process before, its knowledge of gaps is lost. There may then be some
-    /// among the next events, and marks of the last lap or of a batch that it never finished.
+    /// If the stage previously ran in another process, its knowledge of gaps is lost. There may then be gaps
+    /// among the next events, and stale marks from the last lap or from a batch that it never finished.
     pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
         if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
             place.note_gaps(memory, next, false);
-            place.whole_from = next + memory.ring().max(LEAST_MARKS) as i64;
+            place.gap_free_from = next + memory.ring().max(MIN_MARKS) as i64;
         }
         place
     }
 
-    /// Notes that there may be gaps among the next events, as `word` says.
+    /// Records that there may be gaps among the next events, according to `word`.
     ///
-    /// A `first` stage sees the producers' gaps itself. It announces them to later stages for one ring's
-    /// length after the last gap: nothing is published there before every stage has passed that gap.
+    /// A `first` stage sees the producers' gaps itself. It announces them to downstream stages for one lap of
+    /// the ring after the last gap: nothing is published beyond that before every stage has passed the gap.
     #[cold]
     pub(crate) fn note_gaps<M: Memory>(&mut self, memory: &M, word: i64, first: bool) {
         if !self.gaps {
             self.gaps = true;
-            // Earlier stages make their marks before the first event gets to this one, so the list can't
+            // Upstream stages create their marks before the first event reaches this stage, so the list can't
             // grow.
             self.before.retain(|word| memory.local(*word).withheld.are_made());
         }
         if first {
-            self.whole_from = self.whole_from.max(progress::count(word) + memory.ring() as i64);
+            self.gap_free_from = self.gap_free_from.max(progress::count(word) + memory.ring() as i64);
         }
     }
 
-    /// Returns true if the stage must not see this event, which every earlier stage has passed.
+    /// Returns true if the stage must not see this event, which every upstream stage has passed.
     #[inline]
     pub(crate) fn is_gap<M: Memory>(&self, memory: &M, sequence: Sequence) -> bool {
         (M::Head::MULTI_PRODUCER && memory.head().is_hole(sequence))
             || self.before.iter().any(|word| memory.local(*word).withheld.has(sequence))
     }
 
-    /// Returns [`HOLES`] if later stages must look for gaps below this stage's progress. That is so if this
-    /// stage had to (`gaps`), or if it has recently met or made a gap, which only some stages `may` do.
+    /// Returns [`HOLES`] if downstream stages must check for gaps below this stage's progress. They must if
+    /// this stage had to (`gaps`), or if it has recently seen or created a gap, which only some stages can do
+    /// (`may`).
     #[inline(always)]
     pub(crate) fn gap_flag(&self, gaps: bool, may: bool) -> i64 {
-        if gaps || may && self.next < self.whole_from { HOLES } else { 0 }
+        if gaps || may && self.next < self.gap_free_from { HOLES } else { 0 }
     }
 
     /// Returns the flag for the stage's last word: [`HOLES`] if there was ever a gap.
@@ -90,19 +93,20 @@ impl Place {
         self.gap_flag(self.gaps, true)
     }
 
-    /// Hides these events, which the stage has just handled, from later stages.
+    /// Hides these events, which the stage has just handled, from downstream stages.
     fn withhold(&mut self, marks: &Marks, events: Range<Sequence>) {
-        // Up to there, the bit of such an event may still be set in the place of a later event's.
-        self.whole_from = self.whole_from.max(events.end + marks.span());
+        // Up to that sequence, such an event's bit may still be set, and be mistaken for the bit of a later
+        // event in the same slot.
+        self.gap_free_from = self.gap_free_from.max(events.end + marks.span());
         self.withheld += (events.end - events.start) as usize;
         marks.set(events, true);
     }
 
-    /// Clears the marks of the stage with this word from `next` up to `end`: those of events one lap ago, and
-    /// those of events that a retry handles again.
+    /// Clears the marks of the stage with this word from `next` up to `end`: marks left from the previous
+    /// lap, and marks of events that a retry handles again.
     #[inline(always)]
     pub(super) fn unmark<M: Memory>(&mut self, memory: &M, word: usize, end: Sequence) {
-        if self.next < self.whole_from {
+        if self.next < self.gap_free_from {
             memory.local(word).withheld.set(self.next..end, false);
             self.withheld = 0;
         }
@@ -144,8 +148,8 @@ impl Extent {
 
 /// Handles the events from `place.next` up to the extent's end as a batch without gaps.
 ///
-/// Doesn't advance the stage at the batch's end. Calls `released` each time the handler has released a part
-/// of the batch, with `place.next` after that part, and true if there may be gaps in it.
+/// Doesn't advance the stage at the end of the batch. Calls `released` each time the handler has released
+/// part of the batch, with `place.next` just after that part, and with true if the part may contain gaps.
 ///
 /// # Safety
 /// The stage may touch these events, but not those below `place.next` once `released` was called.
@@ -164,7 +168,7 @@ where
     X: OnError,
 {
     let (next, words) = (place.next, memory.stage(at.word));
-    // SAFETY: the caller guarantees the same.
+    // SAFETY: the caller upholds the same contract.
     unsafe {
         let size = begin(memory, &mut stage.apply, place, extent, false);
         if size == 0 {
@@ -176,7 +180,7 @@ where
             span(memory, &mut stage.apply, place, next..extent.end, (true, false), at.word, &mut released)
         };
         if let Err(failed) = handled {
-            // Moved here, so that it needn't be in memory before.
+            // Moved here, so that it doesn't have to be in memory before this point.
             let mut released = released;
             batch_with_gaps(memory, stage, place, extent, at, Some(failed), &mut released)?;
         }
@@ -185,10 +189,10 @@ where
     }
 }
 
-/// Does the same as [`batch`] where there may be gaps, or continues a batch in which the handler has
-/// `failed`: as the stage's policy decides, until the batch is finished or the stage stops.
+/// Like [`batch`], for a batch that may have gaps. It also continues a batch in which the handler has
+/// `failed`, following the stage's policy, until the batch is finished or the stage stops.
 ///
-/// One function for both, as each copy of the handler's code takes the compiler's time.
+/// One function serves both cases, because each copy of the handler's code adds compile time.
 ///
 /// # Safety
 /// The same as for [`batch`].
@@ -226,7 +230,7 @@ where
                 Resume::Restart => place.unmark(memory, at.word, extent.end),
             }
         }
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         let handled = unsafe {
             if from.is_none() {
                 size = begin(memory, &mut stage.apply, place, extent, true);
@@ -258,7 +262,7 @@ where
     A: Apply<M::Event>,
 {
     let size = if A::FILTERS || gaps {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { count(memory, apply, place, extent.end, gaps) }
     } else {
         (extent.end - place.next) as usize
@@ -312,7 +316,7 @@ unsafe fn span<M: Memory, A: Apply<M::Event>>(
     }
 }
 
-/// Handles those of these events that are for the stage. The last of them closes the batch.
+/// Handles the events in this range that are meant for the stage. The last of them closes the batch.
 ///
 /// # Safety
 /// The stage may touch these events.
@@ -327,8 +331,8 @@ unsafe fn in_spans<M: Memory, A: Apply<M::Event>>(
     gaps: bool,
 ) -> Result<(), Failed> {
     let Range { mut start, mut end } = events;
-    // SAFETY: the caller guarantees the same. Released events are below `start`, and nothing reads them any
-    // more.
+    // SAFETY: the caller upholds the same contract. Released events are below `start`, and nothing reads them
+    // any more.
     unsafe {
         // Finds the last event for the stage.
         while start < end && !has(memory, apply, place, end - 1, gaps) {
@@ -362,14 +366,14 @@ unsafe fn count<M: Memory, A: Apply<M::Event>>(
 ) -> usize {
     let (mut sequence, mut count) = (place.next, 0);
     while sequence < end {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         count += usize::from(unsafe { has(memory, apply, place, sequence, gaps) });
         sequence += 1;
     }
     count
 }
 
-/// Returns true if the event is for the stage: it is no gap, and the handler's filter picks it.
+/// Returns true if the event is meant for the stage: it is not a gap, and the handler's filter picks it.
 ///
 /// # Safety
 /// The stage may touch the event.
@@ -384,6 +388,6 @@ unsafe fn has<M: Memory, A: Apply<M::Event>>(
     if gaps && place.gaps && place.is_gap(memory, sequence) {
         return false;
     }
-    // SAFETY: the caller guarantees the same.
+    // SAFETY: the caller upholds the same contract.
     !A::FILTERS || unsafe { apply.picks(memory.slot(sequence as usize), sequence) }
 }

@@ -1,9 +1,9 @@
 //! Chooses how a stage calls the handler that it is given: as a handler, or as a pointer to one.
 //!
-//! A trait can't choose. Closures are handlers, and so are `&mut` references to them, so one type would have
-//! two implementations, and the compiler would ask which is meant. A method call has an order instead: the
-//! compiler looks at a type first and then at what it derefs to, and takes the first method whose bounds
-//! hold. [`handler`] gives a value with three such steps.
+//! A trait can't make this choice. Closures are handlers, and so are `&mut` references to them, so one type
+//! would have two implementations, and the compiler would report an ambiguity. Method resolution has an order
+//! instead: the compiler tries a type first and then its `Deref` target, and takes the first method whose
+//! bounds hold. [`handler`] returns a value with three such steps.
 
 use crate::sync::Cell;
 use std::ops::{Deref, DerefMut};
@@ -19,11 +19,12 @@ pub struct Direct<E, H, const N: usize, const STAGES: usize>(Pointer<E, H, N, ST
 /// The second step: the value points to a handler.
 pub struct Pointer<E, H, const N: usize, const STAGES: usize>(Other<E, H, N, STAGES>);
 
-/// The last step: the value is a function, or no handler. In that case the compiler says so here.
+/// The last step: the value is a function, or not a handler at all. In the second case the compiler reports
+/// the error here.
 pub struct Other<E, H, const N: usize, const STAGES: usize>(Cell<Option<(Ring<E, N, STAGES>, H)>>);
 
-/// Takes what a stage is given as its handler. One of the methods `disruptor_by_ref` and `disruptor_by_mut`
-/// has to follow.
+/// Takes the value that a stage is given as its handler. A call to `disruptor_by_ref` or `disruptor_by_mut`
+/// must follow.
 pub fn handler<E, H, const N: usize, const STAGES: usize>(
     ring: Ring<E, N, STAGES>,
     handler: H,

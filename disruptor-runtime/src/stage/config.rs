@@ -1,4 +1,4 @@
-//! A stage as declared: its handler, its wait, its error policy and its options.
+//! A stage as declared: its handler, its wait strategy, its error policy and its options.
 
 use super::apply::Bound;
 use super::diagnostics::{Hook, HookReturns};
@@ -25,9 +25,10 @@ pub(crate) struct Options {
     pub(crate) core: Option<usize>,
     pub(crate) batch: Option<usize>,
     pub(crate) name: Option<String>,
-    /// The stage also sees events that earlier stages withhold. Only that of the setting `clear` does.
+    /// The stage also sees events that upstream stages withhold. Only the stage added by the setting `clear`
+    /// does.
     pub(crate) sees_withheld: bool,
-    /// Set just before the stage starts: the progress words of all earlier stages that may withhold events
+    /// Set just before the stage starts: the progress words of all upstream stages that may withhold events
     /// from it.
     pub(crate) before: Vec<usize>,
 }
@@ -88,8 +89,8 @@ impl<A, W, X> Stage<A, W, X> {
         Stage { apply, wait: self.wait, on_error: self.on_error, options: self.options }
     }
 
-    /// Sets a function that is called with the handler, on its thread, each time that nothing has come for as
-    /// long as the wait says.
+    /// Sets a function that is called with the handler, on its thread, whenever no event has arrived within
+    /// the wait strategy's timeout.
     #[must_use]
     pub fn timeout<Timeout, Output, Moved, Checked, TimeoutCheck, OutputCheck>(
         self,
@@ -118,7 +119,7 @@ impl<A, W, X> Stage<A, W, X> {
         self
     }
 
-    /// Lets the stage also see events that earlier stages withhold.
+    /// Lets the stage also see events that upstream stages withhold.
     #[must_use]
     pub fn sees_withheld(mut self) -> Self {
         self.options.sees_withheld = true;
@@ -165,7 +166,7 @@ type HandlerOf<A> = <<A as Bound>::HandlerSlot as HandlerSlot>::Handler;
 /// # Safety
 /// `launch`, `launch_with` and `fuse` add exactly the stage that they are given.
 pub unsafe trait StageConfig<M: Memory>: Sized {
-    /// What the user gets back of its handler.
+    /// The handler as it is returned to the user.
     type Handler: Send;
     /// How it waits.
     type Wait: Wait;
@@ -173,8 +174,8 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     /// Its type when it is fused to the stage before it.
     type Fused<F: Waiters, T: Tail<M>>: Tail<M>;
 
-    /// Adds the stage whose progress words begin at `word`. It waits for `B`, and `F` are the waits of those
-    /// that wait for it.
+    /// Adds the stage whose progress words begin at `word`. It waits for `B`, and `F` lists the wait
+    /// strategies of its waiters.
     ///
     /// # Safety
     /// Only [`StageSet::launch`](crate::pipeline::StageSet::launch) calls this. Its implementations guarantee
@@ -187,7 +188,7 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     where
         Self: 'a;
 
-    /// Does the same for a stage that `tail` follows on its thread.
+    /// Like `launch`, for a stage that `tail` follows on its thread.
     ///
     /// # Safety
     /// The same as for [`launch`](Self::launch).
@@ -235,7 +236,7 @@ where
     where
         Self: 'a,
     {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.launch_with::<B, F, ()>(plan, word, ()) }
     }
 
@@ -248,7 +249,7 @@ where
     where
         Self: 'a,
     {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         let slot = unsafe { plan.stage::<B, F, A, W, X, T>(self, word, B::default(), tail) };
         Box::new(move || slot.take())
     }

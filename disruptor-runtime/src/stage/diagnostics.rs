@@ -1,8 +1,8 @@
 //! Checks of the types in a declaration, with errors that say how to fix them, reported once.
 //!
-//! A check passes a value on as `Out`. If it fails, `Out` stays unknown, and the compiler reports no errors
-//! that only follow from it. That takes a second impl that applies to no type: with a single impl, the
-//! compiler would infer `Out` from it.
+//! A check passes a value on as `Out`. If it fails, `Out` stays unknown, so the compiler reports no follow-on
+//! errors. That requires a second impl that applies to no type: with a single impl, the compiler would infer
+//! `Out` from it.
 
 use std::hash::Hash;
 
@@ -60,8 +60,7 @@ check! {
 /// A handler that is given to a named pipeline.
 ///
 /// It has two impls, so that the compiler checks it here and reports this message. A closure without
-/// parameter types takes events of one lifetime only, and would otherwise fail later, with an error about
-/// lifetimes.
+/// parameter types accepts events of only one lifetime, and would otherwise fail later with a lifetime error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be given to a stage that handles events of type `{E}`",
     label = "one of its handlers does not handle `{E}`",
@@ -321,8 +320,7 @@ pub fn initial<E: Initial, const N: usize, const STAGES: usize>(_: Ring<E, N, ST
     E::default()
 }
 
-/// A method that every known type has. Calling it makes the compiler report an unknown type at the place of
-/// the call.
+/// A method that every known type has. Calling it makes the compiler report an unknown type at the call site.
 pub trait Known: Sized {
     /// Returns the value.
     #[must_use]

@@ -4,7 +4,7 @@ use super::{Handler, HandlerMut, HandlerResult, Outcome, Release};
 use crate::Sequence;
 use crate::failure::BoxError;
 
-/// Says that a stage runs in another process. Give it to the stage as its handler.
+/// Marks a stage as running in another process. Pass it as the stage's handler.
 ///
 /// This works for every stage of a named pipeline that gets its handler as a field. Only the crate
 /// `disruptor-ipc` can start such a pipeline.

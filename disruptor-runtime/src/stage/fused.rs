@@ -1,4 +1,4 @@
-//! Stages fused to the one before: they run on its thread, each batch right after it.
+//! Stages that are fused to the previous stage: they run on its thread, and handle each batch right after it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -19,13 +19,13 @@ use crate::wait::Waiters;
 /// [`follow`](Self::follow) touches only events that it is given, and of these only what the fused stages
 /// declare.
 pub unsafe trait Tail<M>: Send {
-    /// True if any of the handlers learns where batches end.
+    /// True if any of the handlers is told where batches end.
     const ATOMIC_BATCHES: bool;
 
     /// Called before the first event.
     ///
     /// # Safety
-    /// From now on, the fused stages stay on this thread until they are dropped or have given back their
+    /// From now on, the fused stages stay on this thread until they are dropped or have returned their
     /// handlers.
     unsafe fn start(&mut self, memory: &M);
 
@@ -33,7 +33,7 @@ pub unsafe trait Tail<M>: Send {
     /// in it.
     fn follow(&mut self, memory: &M, to: Sequence, gaps: bool);
 
-    /// Called when nothing has come for as long as the first stage's wait says.
+    /// Called when no event has arrived within the timeout of the first stage's wait strategy.
     fn timeout(&mut self, memory: &M);
 
     /// Called after the last event.
@@ -45,7 +45,7 @@ pub unsafe trait Tail<M>: Send {
     /// Appends the progress words of the stages to `words`.
     fn words(&self, words: &mut Vec<usize>);
 
-    /// Appends the progress words of those stages whose handlers say that they run in another process.
+    /// Appends the progress words of the stages whose handlers mark them as running in another process.
     fn elsewhere(&mut self, words: &mut Vec<usize>);
 }
 
@@ -69,7 +69,7 @@ unsafe impl<M> Tail<M> for () {
     fn elsewhere(&mut self, _: &mut Vec<usize>) {}
 }
 
-/// A fused stage, and those fused to it. `F` are the waits of those that wait for it.
+/// A fused stage, and the stages fused to it. `F` lists the wait strategies of its waiters.
 pub struct Fused<A, W, X, H, F, T> {
     at: At,
     stage: Stage<A, W, X>,
@@ -84,9 +84,9 @@ impl<A, W, X, H, F, T> Fused<A, W, X, H, F, T> {
     /// Creates a fused stage that `tail` follows.
     ///
     /// # Safety
-    /// Whatever the stage must wait for has passed an event before the previous stage on its thread has: it
-    /// runs on that thread before this stage, or the thread's first stage waits for it, directly or through
-    /// others.
+    /// Every stage that this stage must wait for has passed an event before the previous stage on its thread
+    /// has: either it runs on that thread before this stage, or the thread's first stage waits for it,
+    /// directly or indirectly.
     pub(crate) unsafe fn new(at: At, stage: Stage<A, W, X>, slot: Slot<H>, tail: T) -> Self {
         let waiters = std::marker::PhantomData;
         Self { at, stage, place: Place::default(), over: false, slot, waiters, tail }
@@ -123,7 +123,7 @@ where
         let before = std::mem::take(&mut self.stage.options.before);
         self.place = Place::begin(memory, progress::count(first), before);
         let started = caught(&mut || {
-            // SAFETY: the caller guarantees the same.
+            // SAFETY: the caller upholds the same contract.
             unsafe { self.stage.apply.handler_slot().make() };
             self.stage.may_withhold(memory, self.at.word);
             self.stage.apply.start();
@@ -131,7 +131,7 @@ where
         if let Err(payload) = started {
             self.finish(memory, Err(payload));
         }
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.tail.start(memory) };
     }
 
@@ -167,15 +167,15 @@ where
                 Err(payload) => self.finish(memory, Err(payload)),
             }
         }
-        // The stage has ended: those after it get what it handled before.
+        // The stage has ended: the stages after it get what it had handled up to then.
         self.tail.follow(memory, self.place.next, true);
     }
 
     fn timeout(&mut self, memory: &M) {
         if !self.over {
             let next = self.place.next;
-            let told = caught(&mut || self.stage.apply.timeout(next));
-            if let Err(payload) = told {
+            let result = caught(&mut || self.stage.apply.timeout(next));
+            if let Err(payload) = result {
                 self.finish(memory, Err(payload));
             }
         }

@@ -11,7 +11,7 @@ pub type HandlerResult = Result<(), BoxError>;
 /// Handles the events of a stage, and may read them.
 ///
 /// Every closure and function of `(&event, sequence, end_of_batch)` that returns `()` or a `Result` is a
-/// handler. All calls come from the stage's own thread.
+/// handler. All methods are called on the stage's own thread.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot handle events of type `{E}`",
     label = "not a handler of `{E}`",
@@ -24,8 +24,8 @@ pub trait Handler<E> {
     /// Called once, before the first event.
     fn on_start(&mut self) {}
 
-    /// Called before the events of a batch, with their number, and with the number of later events that are
-    /// known to be available. A retry rewinds the batch, and this is called again.
+    /// Called before each batch, with its number of events, and with the number of further events that are
+    /// known to be available. It is called again when a retry rewinds the batch.
     fn on_batch_start(&mut self, size: usize, backlog: usize) {
         let _ = (size, backlog);
     }
@@ -34,25 +34,25 @@ pub trait Handler<E> {
     /// batch began.
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult;
 
-    /// Called after each event that was handled without an error. Returns true to release this event and all
-    /// before it: later stages and the producer may then use them while the batch goes on, and a retry
+    /// Called after each event that was handled without an error. Return true to release this event and all
+    /// earlier ones: downstream stages and the producer may then use them before the batch ends, and a retry
     /// doesn't repeat them. See [`Release`](crate::Release).
     fn releases(&mut self) -> bool {
         false
     }
 
     /// Called after each event that was handled without an error. Returns true to withhold the event from
-    /// later stages. See [`Filter`](crate::Filter).
+    /// downstream stages. See [`Filter`](crate::Filter).
     fn withholds(&mut self) -> bool {
         false
     }
 
-    /// Called each time that nothing has come for as long as the stage's wait says, as with
-    /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Other waits never call it. `next` is the next
-    /// sequence to handle; all below it are handled.
+    /// Called whenever no event has arrived within the timeout of the stage's wait strategy, such as
+    /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Strategies without a timeout never call it. `next`
+    /// is the next sequence to handle; everything below it is handled.
     ///
-    /// In a shard, each worker is called when nothing has come for any of them. Of stages fused on one
-    /// thread, each is called, at the times that the first one's wait sets.
+    /// In a shard, every worker is called when no event has arrived for any worker. Stages that are fused on
+    /// one thread are all called, on the timeout of the first stage.
     fn on_timeout(&mut self, next: Sequence) {
         let _ = next;
     }
@@ -108,14 +108,14 @@ where
     }
 }
 
-/// Handles the events of a stage, and may change them. It is for a stage declared with `(&mut *)`, which runs
-/// at the same time as no other.
+/// Handles the events of a stage, and may modify them. Use it for a stage declared with `(&mut *)`, which
+/// never runs concurrently with another stage.
 pub trait HandlerMut<E> {
     /// Called once, before the first event.
     fn on_start(&mut self) {}
 
-    /// Called before the events of a batch, with their number, and with the number of later events that are
-    /// known to be available. A retry rewinds the batch, and this is called again.
+    /// Called before each batch, with its number of events, and with the number of further events that are
+    /// known to be available. It is called again when a retry rewinds the batch.
     fn on_batch_start(&mut self, size: usize, backlog: usize) {
         let _ = (size, backlog);
     }
@@ -124,25 +124,25 @@ pub trait HandlerMut<E> {
     /// batch began.
     fn on_event(&mut self, event: &mut E, sequence: Sequence, end_of_batch: bool) -> HandlerResult;
 
-    /// Called after each event that was handled without an error. Returns true to release this event and all
-    /// before it: later stages and the producer may then use them while the batch goes on, and a retry
+    /// Called after each event that was handled without an error. Return true to release this event and all
+    /// earlier ones: downstream stages and the producer may then use them before the batch ends, and a retry
     /// doesn't repeat them. See [`Release`](crate::Release).
     fn releases(&mut self) -> bool {
         false
     }
 
     /// Called after each event that was handled without an error. Returns true to withhold the event from
-    /// later stages. See [`Filter`](crate::Filter).
+    /// downstream stages. See [`Filter`](crate::Filter).
     fn withholds(&mut self) -> bool {
         false
     }
 
-    /// Called each time that nothing has come for as long as the stage's wait says, as with
-    /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Other waits never call it. `next` is the next
-    /// sequence to handle; all below it are handled.
+    /// Called whenever no event has arrived within the timeout of the stage's wait strategy, such as
+    /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Strategies without a timeout never call it. `next`
+    /// is the next sequence to handle; everything below it is handled.
     ///
-    /// In a shard, each worker is called when nothing has come for any of them. Of stages fused on one
-    /// thread, each is called, at the times that the first one's wait sets.
+    /// In a shard, every worker is called when no event has arrived for any worker. Stages that are fused on
+    /// one thread are all called, on the timeout of the first stage.
     fn on_timeout(&mut self, next: Sequence) {
         let _ = next;
     }

@@ -1,4 +1,4 @@
-//! Holds a stage's handler, which is given with the declaration or made on the stage's own thread.
+//! Holds a stage's handler, which is either passed in the declaration or created on the stage's own thread.
 
 use crate::panics::drop_quietly;
 
@@ -6,16 +6,16 @@ use crate::panics::drop_quietly;
 pub trait HandlerSlot {
     /// The handler.
     type Handler: ?Sized;
-    /// What the user gets back in the end.
+    /// What is returned to the user when the pipeline ends.
     type Back;
 
-    /// Makes the handler if there is none yet. Called before anything else.
+    /// Creates the handler if there is none yet. Called before anything else.
     ///
     /// # Safety
-    /// From now on, the slot stays on this thread until it is dropped or has given back the handler.
+    /// From now on, the slot stays on this thread until it is dropped or has returned the handler.
     unsafe fn make(&mut self);
 
-    /// Returns true if there is a handler. Making it may have failed.
+    /// Returns true if there is a handler. Creating it may have failed.
     fn is_there(&self) -> bool {
         true
     }
@@ -52,7 +52,7 @@ impl<H> HandlerSlot for Ready<H> {
     }
 }
 
-/// A handler that is made on the stage's thread and stays there, so it need not be `Send`.
+/// A handler that is created on the stage's thread and stays there, so it doesn't have to be `Send`.
 pub struct Lazy<F, H> {
     factory: Option<F>,
     made: Option<H>,
@@ -66,7 +66,7 @@ pub fn made<H, F>(factory: F) -> Lazy<F, H> {
     Lazy { factory: Some(factory), made: None }
 }
 
-/// Copies the factory alone, for another worker: a handler that is already made stays where it is.
+/// Clones only the factory, for another worker: a handler that already exists stays where it is.
 impl<F: Clone, H> Clone for Lazy<F, H> {
     fn clone(&self) -> Self {
         Self { factory: self.factory.clone(), made: None }

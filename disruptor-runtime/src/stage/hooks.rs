@@ -29,7 +29,8 @@ impl<A: Bound, F, G> Bound for Hooked<A, F, G> {
     }
 
     fn into_handler_slot(self) -> A::HandlerSlot {
-        // If the handler couldn't be made, they were never called. Their drop runs the user's code.
+        // If the handler couldn't be created, the hooks were never called. Dropping them runs the user's
+        // code.
         drop_quietly(self.start);
         drop_quietly(self.stop);
         self.apply.into_handler_slot()
@@ -55,7 +56,7 @@ where
 
     #[inline(always)]
     unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.apply.picks(event, sequence) }
     }
 
@@ -69,7 +70,7 @@ where
     }
 }
 
-/// A handler with a function that is called when nothing has come for a while.
+/// A handler with a function that is called when no event has arrived for a while.
 #[derive(Clone)]
 pub struct Timed<A, F> {
     apply: A,
@@ -120,7 +121,7 @@ where
 
     #[inline(always)]
     unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.apply.picks(event, sequence) }
     }
 
@@ -137,7 +138,7 @@ where
         closes: bool,
         at: &mut Sequence,
     ) -> Result<Verdict, Failed> {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.apply.apply(events, first, closes, at) }
     }
 

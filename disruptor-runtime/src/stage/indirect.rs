@@ -8,10 +8,10 @@ use crate::failure::BoxError;
 
 /// A handler that is reached through a pointer: `Indirect(boxed)`, `Indirect(&mut handler)`.
 ///
-/// It makes a `Box<dyn Handler<E> + Send>` a [`Handler`], and likewise a [`HandlerMut`], so that the program
-/// can choose the handler at run time. The stages of a declaration take boxes and references as they are. Use
-/// `Indirect` where a type has to be a handler itself: in a named pipeline, in [`All`](crate::All), or in a
-/// stage of a [`Builder`](crate::Builder).
+/// It turns a `Box<dyn Handler<E> + Send>` into a [`Handler`], and does the equivalent for [`HandlerMut`], so
+/// that the program can choose the handler at run time. The stages of a declaration accept boxes and
+/// references directly. Use `Indirect` where the type itself must be a handler: in a named pipeline, in
+/// [`All`](crate::All), or in a stage of a [`Builder`](crate::Builder).
 ///
 /// ```
 /// use disruptor_runtime::{Handler, HandlerResult, Indirect, Sequence};

@@ -30,7 +30,7 @@ pub struct Launch<'a, M: 'a, S: 'a> {
 /// Collects the handlers once every thread has ended.
 pub type Collect<'a, H> = Box<dyn FnOnce() -> H + Send + 'a>;
 
-/// Runs a thread's stages if the argument is true, and gives back their handlers in any case.
+/// Runs a thread's stages if the argument is true, and returns their handlers either way.
 type Work<'a> = Box<dyn FnOnce(bool) + Send + 'a>;
 
 /// One thread to start.
@@ -60,13 +60,13 @@ impl Task<'static> {
 }
 
 /// Boxes the function that collects the handlers once every thread has ended.
-// A function and no method of `Launch`: a trait of the user's could have a method of the same name, and would
-// get the `Launch`.
+// This is a function rather than a method of `Launch`: one of the user's traits could have a method with the
+// same name, which would then get access to the `Launch`.
 pub fn collected<'a, H>(collect: impl FnOnce() -> H + Send + 'a) -> (Collect<'a, H>, ()) {
     collected_beside((), collect)
 }
 
-/// Does the same for a pipeline with pollers, and returns them, too.
+/// Like [`collected`], for a pipeline with pollers, which it also returns.
 pub fn collected_beside<'a, H, L>(
     pollers: L,
     collect: impl FnOnce() -> H + Send + 'a,
@@ -120,7 +120,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         polls
     }
 
-    /// Returns where the stages run that were added so far.
+    /// Returns where the stages added so far run.
     pub(crate) fn places(&mut self) -> &mut Places {
         self.places.get_mut()
     }
@@ -134,8 +134,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         Arc::clone(&self.memory)
     }
 
-    /// Adds a stage that waits for `barrier`, and that `tail` follows on its thread. `F` are the waits of
-    /// those that wait for it.
+    /// Adds a stage that waits for `barrier`, and that `tail` follows on its thread. `F` lists the wait
+    /// strategies of its waiters.
     ///
     /// # Safety
     /// The same as for the stage's loop: `word` is used once, and `barrier` lets a sequence through only when
@@ -175,7 +175,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         stage.find_earlier_stages(&*memory, word);
         let work = Box::new(move |begins: bool| {
             if begins {
-                // SAFETY: the caller guarantees the same.
+                // SAFETY: the caller upholds the same contract.
                 unsafe { stage::run::<M, B, F, A, W, X, T>(&memory, at, &mut stage, &mut tail, barrier) };
             }
             let Stage { apply, wait, on_error, .. } = stage;
@@ -189,7 +189,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     }
 
     /// Returns true if the thread of the stages with these words runs in this process: see [`Places::runs`].
-    /// `wake` and `options` are those of the first.
+    /// `wake` and `options` belong to the first stage.
     fn runs(&mut self, words: &[usize], away: &[usize], wake: Wake, options: &Options) -> bool {
         let places = self.places.get_mut();
         places.add(words[0], Role::Thread(wake), options.sees_withheld);
@@ -201,7 +201,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         runs
     }
 
-    /// Adds the thread of the stages with these words. `options` and `wait` are those of the first.
+    /// Adds the thread of the stages with these words. `options` and `wait` belong to the first stage.
     // Separate from `stage`, so that it is not compiled for each stage's types.
     fn add(&mut self, words: Vec<usize>, options: Options, wait: String, work: Work<'a>) {
         self.tasks.push(Task::new(Arc::clone(&self.memory) as _, words, options, wait, work));
@@ -225,7 +225,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
 }
 
 /// Decides where each thread runs, and fails if a required setting isn't available. Adds a warning for each
-/// optional part of `settings` that isn't. Leaves out the tasks whose words are `elsewhere`.
+/// optional part of `settings` that is unavailable. Omits the tasks whose words are in `elsewhere`.
 // What follows doesn't depend on a pipeline's types, so it is compiled once.
 fn place<'a>(
     memory: &dyn AnyMemory,
@@ -270,7 +270,7 @@ fn place<'a>(
     Ok(tasks)
 }
 
-/// Gives the setting's cores to the threads of all processes. Returns false if it has none.
+/// Assigns the setting's cores to the threads of all processes. Returns false if the setting has none.
 fn share_cores(
     memory: &dyn AnyMemory,
     tasks: &mut [Task<'_>],
@@ -349,12 +349,12 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Returns the body of the thread with this number. It moves to its core, and begins once all threads are
-    /// placed.
+    /// Returns the body of the thread with this number. It pins itself to its core, and begins once all
+    /// threads are placed.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
-        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process has
-        // their locks, which that one has released afterwards.
+        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process holds
+        // their locks, which the earlier process released after storing the end.
         let has_ended = memory.segment().is_some()
             && words.iter().all(|word| memory.words(*word).word.load(Ordering::Relaxed) & END != 0);
         move || {
@@ -415,7 +415,7 @@ impl RunPlan {
     }
 }
 
-/// Where threads meet before the first event: either all of them are placed, or none begins.
+/// The rendezvous of the threads before the first event: either all of them are placed, or none begins.
 #[derive(Debug, Default)]
 pub(crate) struct Start {
     state: Mutex<Gathering>,
@@ -448,8 +448,8 @@ impl Start {
         }
     }
 
-    /// Waits until `threads` threads are placed, and returns where they run, in their order. If a
-    /// stage couldn't be placed, returns its name; then no thread must begin.
+    /// Waits until `threads` threads are placed, and returns where they run, in order. If a stage couldn't be
+    /// placed, returns its name, and no thread may begin.
     pub(crate) fn gather(&self, threads: usize) -> Result<Vec<Placed>, &'static str> {
         let mut state = lock(&self.state);
         while state.ready.len() < threads {

@@ -1,4 +1,4 @@
-//! Error policies: what follows when a handler returns an error.
+//! Error policies: what happens when a handler returns an error.
 
 use std::time::Duration;
 
@@ -7,27 +7,27 @@ use crate::failure::Fault;
 /// What a stage does after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Stop the pipeline in order, with this failure.
+    /// Shut the pipeline down in an orderly way, with this failure.
     Stop,
-    /// Go on with the next event, and count this one as skipped. Later stages still see it.
+    /// Continue with the next event, and count this one as skipped. Downstream stages still see it.
     ///
-    /// The parts that the handler didn't write still have the values of an older event. If later stages read
-    /// them, [`Withhold`](Self::Withhold) the event.
+    /// The fields that the handler didn't write still hold the values of an older event. If downstream stages
+    /// read them, [`Withhold`](Self::Withhold) the event.
     Skip,
-    /// Rewind the batch, and handle it again from its first event after this pause.
+    /// Rewind the batch, and retry it from its first event after this delay.
     Retry(Duration),
 }
 
 impl Decision {
-    /// Go on with the next event, and count this one as withheld. Later stages don't see it.
+    /// Continue with the next event, and count this one as withheld. Downstream stages don't see it.
     ///
-    /// This is a constant and no variant, since programs match on all variants. In such a `match` it is a
-    /// [`Retry`](Self::Retry) after more than 500 billion years.
+    /// This is a constant rather than a variant, because existing programs match on all variants. In such a
+    /// `match` it appears as a [`Retry`](Self::Retry) with a delay of more than 500 billion years.
     #[expect(non_upper_case_globals, reason = "it is written where a variant is")]
     pub const Withhold: Self = Self::Retry(Duration::new(u64::MAX, 1));
 }
 
-/// Decides what follows when a handler returns an error: [`Stop`], [`Skip`], [`Withhold`], [`Retry`], or a
+/// Decides what happens when a handler returns an error: [`Stop`], [`Skip`], [`Withhold`], [`Retry`], or a
 /// closure that takes a [`Fault`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an error policy",
@@ -36,7 +36,7 @@ impl Decision {
             whose type implements `OnError`"
 )]
 pub trait OnError {
-    /// Decides what follows this error.
+    /// Decides what happens after this error.
     fn decide(&mut self, fault: &Fault<'_>) -> Decision;
 
     /// Returns false if the policy never withholds an event. If its type decides that, the compiler removes
@@ -54,7 +54,7 @@ impl<F: FnMut(&Fault<'_>) -> Decision> OnError for F {
     }
 }
 
-/// Stops the pipeline in order at the first error. This is the default.
+/// Shuts the pipeline down in an orderly way at the first error. This is the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stop;
 
@@ -69,8 +69,8 @@ impl OnError for Stop {
     }
 }
 
-/// Skips and counts the events that a handler fails on. Later stages still see them, with old values in the
-/// parts that the handler didn't write. [`Withhold`] hides them from later stages.
+/// Skips and counts the events that a handler fails on. Downstream stages still see them, with stale values
+/// in the fields that the handler didn't write. [`Withhold`] hides them instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Skip;
 
@@ -85,7 +85,7 @@ impl OnError for Skip {
     }
 }
 
-/// Counts the events that a handler fails on, and withholds them from later stages.
+/// Counts the events that a handler fails on, and withholds them from downstream stages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Withhold;
 
@@ -95,11 +95,12 @@ impl OnError for Withhold {
     }
 }
 
-/// Tries the batch again, a number of times or for ever, at once or after a pause. Then `after` decides.
+/// Retries the batch, a number of times or forever, immediately or after a delay. When the retries are
+/// exhausted, the `after` policy decides.
 ///
-/// LMAX's strategies for rewinding a batch are `Retry::forever()`, `Retry::times(n)` and
-/// `Retry::forever().with_pause(pause)`. There, the handler throws a `RewindableException` to rewind. Here, a
-/// closure can check the error:
+/// The equivalents of LMAX's batch rewind strategies are `Retry::forever()`, `Retry::times(n)` and
+/// `Retry::forever().with_pause(pause)`. In LMAX, the handler throws a `RewindableException` to rewind. Here,
+/// a closure can check the error:
 ///
 /// ```
 /// use std::time::Duration;
@@ -118,7 +119,7 @@ impl OnError for Withhold {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry<After = Stop> {
-    /// None: without limit.
+    /// `None` means no limit.
     times: Option<u32>,
     pause: Duration,
     doubles: bool,
@@ -126,14 +127,14 @@ pub struct Retry<After = Stop> {
 }
 
 impl Retry {
-    /// Tries the batch `times` more times, without a pause; then stops the pipeline.
+    /// Retries the batch up to `times` times, without a delay, and then stops the pipeline.
     #[must_use]
     pub const fn times(times: u32) -> Self {
         Self { times: Some(times), pause: Duration::ZERO, doubles: false, after: Stop }
     }
 
-    /// Tries the batch until the handler succeeds, without a pause. A halt ends the retries, and so does the
-    /// removal of the stage.
+    /// Retries the batch until the handler succeeds, without a delay. A halt ends the retries, and so does
+    /// the removal of the stage.
     #[must_use]
     pub const fn forever() -> Self {
         Self { times: None, pause: Duration::ZERO, doubles: false, after: Stop }
@@ -141,20 +142,20 @@ impl Retry {
 }
 
 impl<After> Retry<After> {
-    /// Pauses before each further try: `pause` before the first, and twice as long before each following one,
-    /// up to a second or `pause`, whichever is longer.
+    /// Adds exponential backoff: waits `pause` before the first retry, and twice as long before each
+    /// following one, up to a second or `pause`, whichever is longer.
     #[must_use]
     pub fn with_backoff(self, pause: Duration) -> Self {
         Self { pause, doubles: true, ..self }
     }
 
-    /// Pauses for `pause` before each further try. The kernel's timer adds to a pause (some 50 µs on Linux).
+    /// Waits `pause` before each retry. The kernel's timer slack adds to the delay (about 50 µs on Linux).
     #[must_use]
     pub fn with_pause(self, pause: Duration) -> Self {
         Self { pause, doubles: false, ..self }
     }
 
-    /// Sets the policy that decides once the tries are used up.
+    /// Sets the policy that decides once the retries are exhausted.
     #[must_use]
     pub fn then<Next>(self, after: Next) -> Retry<Next> {
         Retry { times: self.times, pause: self.pause, doubles: self.doubles, after }
@@ -177,7 +178,7 @@ impl<After: OnError> OnError for Retry<After> {
     }
 }
 
-/// The argument of `retry(…)`: a number of tries, or a whole policy.
+/// The argument of `retry(…)`: a number of retries, or a complete policy.
 #[diagnostic::on_unimplemented(
     message = "`retry` does not take a `{Self}`",
     label = "neither a number of tries nor a `Retry`",
@@ -241,7 +242,7 @@ mod tests {
         );
     }
 
-    /// Programs from before `Withhold` have such a match.
+    /// Programs written before `Withhold` existed have such a match.
     #[test]
     fn withhold_matches_as_a_retry() {
         let name = |decision| match decision {

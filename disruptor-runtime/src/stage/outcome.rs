@@ -2,12 +2,12 @@
 
 use crate::failure::BoxError;
 
-/// A handler's answer after an event: whether the events that it has handled so far in the batch are
-/// released.
+/// What a handler returns after an event: whether to release the events that it has handled so far in the
+/// batch.
 ///
-/// A closure or listed function that returns it, or a `Result` of it, can release a part of a long batch.
-/// Later stages and the producer then use these events while the batch goes on. The answer comes after the
-/// event, so that no reference to the event is left.
+/// A closure or listed function that returns it, or a `Result` of it, can release part of a long batch.
+/// Downstream stages and the producer can then use these events before the batch ends. It is a return value
+/// so that no reference to the event remains when the event is released.
 ///
 /// ```
 /// use disruptor_runtime::Release;
@@ -39,12 +39,12 @@ pub enum Release {
     Now,
 }
 
-/// Whether later stages see an event. Later stages are those ordered after this one, directly or through
-/// others. Stages that run beside this one see the event in any case.
+/// Whether downstream stages see an event. Downstream stages are those ordered after this stage, directly or
+/// indirectly. Stages that run in parallel with this one see the event either way.
 ///
 /// A closure or listed function that returns it, or a `Result` of it, filters the stream. A
-/// [`Handler`](crate::Handler) does the same with [`withholds`](crate::Handler::withholds), and `on_error:
-/// withhold` does it for events that a handler fails on.
+/// [`Handler`](crate::Handler) filters with [`withholds`](crate::Handler::withholds), and `on_error:
+/// withhold` filters the events that a handler fails on.
 ///
 /// ```
 /// use disruptor_runtime::Filter;
@@ -59,16 +59,16 @@ pub enum Release {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Filter {
-    /// Later stages see the event.
+    /// Downstream stages see the event.
     #[default]
     Pass,
-    /// Later stages don't see the event.
+    /// Downstream stages don't see the event.
     ///
     /// A handler of slices (`&[*]`) withholds all events of the slice.
     Withhold,
 }
 
-/// A handler's answers about the events that it was given.
+/// A handler's decisions about the events that it was given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     pub(crate) release: Release,

@@ -59,7 +59,7 @@ where
         match (self.call)(self.slot.handler(), events, first, closes).into_verdict() {
             Ok(Verdict { release, withheld }) => {
                 *at = first + events.len() as i64;
-                // The handler's answer holds for each event of the slice.
+                // The handler's decision applies to every event of the slice.
                 Ok(Verdict { release, withheld: if withheld == 0 { 0 } else { events.len() } })
             }
             Err(error) => Err(Failed { sequence: first, count: events.len(), error }),

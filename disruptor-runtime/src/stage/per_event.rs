@@ -60,7 +60,7 @@ where
     Stage::new(ByRef(given(Output::pass(HandlerType::pass(handler)))))
 }
 
-/// Binds a [`Handler`] that is made on the stage's thread.
+/// Binds a [`Handler`] that is created on the stage's thread.
 pub fn by_ref_made<
     Event,
     HandlerType,
@@ -82,7 +82,7 @@ where
     Stage::new(ByRef(Factory::pass(HandlerType::pass(made(factory)))))
 }
 
-/// Binds a closure that is made on the stage's thread, and whose parameter types are inferred from here.
+/// Binds a closure that is created on the stage's thread, and whose parameter types are inferred from here.
 pub fn by_ref_fn_made<
     Event,
     HandlerType,
@@ -286,7 +286,7 @@ where
     Stage::new(ByMut(given(<HandlerType as Movable<_, _, _>>::pass(handler)), PhantomData))
 }
 
-/// Does the same for a function or handler that is made on the stage's thread.
+/// Like [`by_mut`], for a function or handler that is created on the stage's thread.
 pub fn by_mut_made<
     Event,
     HandlerType,
@@ -349,7 +349,7 @@ pub trait HandleMut<E, Kind> {
     fn batch_start(&mut self, _size: usize, _backlog: usize) {}
     /// Called for each event.
     fn event(&mut self, event: &mut E, sequence: Sequence, end_of_batch: bool) -> Result<Verdict, BoxError>;
-    /// Called when nothing has come for a while.
+    /// Called when no event has arrived for a while.
     fn timeout(&mut self, _next: Sequence) {}
     /// Called after the last event.
     fn stop(&mut self) {}

@@ -1,4 +1,4 @@
-//! Decides which stages run in this process, if a pipeline has several.
+//! Decides which stages run in this process, for a multi-process pipeline.
 
 use crate::error::SpawnError;
 use crate::notes::Role;
@@ -22,7 +22,8 @@ impl Default for Wanted {
 }
 
 impl Wanted {
-    /// Returns whether the process has chosen this stage by its name, if it has chosen any.
+    /// Returns whether the process has selected this stage by name, or `None` if it selects no stages by
+    /// name.
     fn names(&self, stage: &str) -> Option<bool> {
         self.stages.as_ref().map(|stages| stages.iter().any(|name| name == stage))
     }
@@ -57,12 +58,12 @@ impl Places {
         }
     }
 
-    /// Returns true if the thread of the stages with these words runs in this process. Those with the words
-    /// `away` have handlers that say otherwise.
+    /// Returns true if the thread of the stages with these words runs in this process. The words in `away`
+    /// belong to stages whose handlers mark them as running elsewhere.
     pub(crate) fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
         let names = |word: usize| self.wanted.names(stage_list.name_of(word));
-        // Every process has the handler of `clear`. So it follows the other stages of its thread, or else the
-        // producer.
+        // Every process has the handler of `clear`, so that stage runs wherever the other stages of its
+        // thread run, or else with the producer.
         let others = words.iter().filter(|word| Some(**word) != self.clear);
         let here: Vec<_> = others.map(|word| !away.contains(word) && names(*word) != Some(false)).collect();
         let runs = if here.is_empty() {

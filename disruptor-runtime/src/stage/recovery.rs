@@ -1,4 +1,4 @@
-//! What follows when a handler fails on an event: asks the stage's policy, and says where the batch
+//! Recovery after a handler fails on an event: consults the stage's policy, and returns where the batch
 //! continues.
 //!
 //! Nothing here depends on a stage's types, so it is compiled once.
@@ -17,7 +17,7 @@ use crate::sync::{Ordering, thread};
 
 /// Where a batch continues after an error.
 pub(super) enum Resume {
-    /// After these events. `withheld` says whether later stages see them.
+    /// After these events. `withheld` says whether downstream stages see them.
     After { events: Range<Sequence>, withheld: bool },
     /// At its beginning, or after the part that the handler has released.
     Restart,
@@ -36,7 +36,8 @@ impl Recovery {
         Self { tries: 0, furthest: Sequence::MIN, decided: Vec::new() }
     }
 
-    /// Asks the stage's policy about an error, and does what it says, the pause of a retry included.
+    /// Consults the stage's policy about an error, and applies its decision, including the delay before a
+    /// retry.
     pub(super) fn decide(
         &mut self,
         memory: &dyn AnyMemory,
@@ -54,7 +55,7 @@ impl Recovery {
             // The policy has decided about this event before the batch was rewound.
             return Ok(Resume::After { events, withheld: *withheld });
         }
-        // An error at a later event than before counts as a first try.
+        // An error at a later event than before counts as a first attempt.
         self.tries = if failed.sequence > self.furthest { 1 } else { self.tries.saturating_add(1) };
         self.furthest = self.furthest.max(failed.sequence);
         words.counters.fault();

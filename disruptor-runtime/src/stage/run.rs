@@ -27,7 +27,7 @@ pub(crate) struct At {
 /// Runs a stage, and the stages fused to it, until its stream ends, it fails, or the pipeline is halted.
 /// Afterwards, their progress words say that they have ended.
 ///
-/// The stage waits for `barrier`. `F` are the waits of those that wait for the stage.
+/// The stage waits for `barrier`. `F` lists the wait strategies of its waiters.
 ///
 /// # Safety
 /// Only this stage uses the word of `at`. The stage has never left this thread since its handler was made.
@@ -53,21 +53,21 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     // SAFETY: the fused stages stay on this thread, too.
     unsafe { tail.start(memory) };
     if memory.cold().segment.is_some() {
-        // Where these stages ran before, their process may have died between them.
+        // If these stages previously ran in another process, it may have died between two of them.
         tail.follow(memory, next, true);
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         // SAFETY: the stage stays on this thread from now on.
         unsafe { stage.apply.handler_slot().make() };
         stage.apply.start();
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { events::<M, B, F, A, W, X, T>(memory, at, stage, tail, barrier, &mut place) }
     }));
     let halted = end(memory, &mut place, A::ATOMIC_BATCHES, outcome, at);
     if !halted {
         tail.follow(memory, place.next, true);
     }
-    // Said now, as the user's code that follows may take long.
+    // Reported at this point, because the user's code that follows may take a long time.
     memory.left(at.word);
     stop(memory, &mut stage.apply, &place, at);
     tail.end(memory, halted);
@@ -114,7 +114,7 @@ pub(super) fn end(
     halted != 0
 }
 
-/// Tells the handler that no more events will come.
+/// Notifies the handler that no more events will arrive.
 pub(super) fn stop<E, A: Apply<E>>(memory: &dyn AnyMemory, apply: &mut A, place: &Place, at: At) {
     if apply.handler_slot().is_there()
         && let Err(payload) = caught(&mut || apply.stop())
@@ -152,7 +152,7 @@ where
     let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
     let mut pause = AdaptivePause::new(&stage.wait, source);
     let may_withhold = stage.may_withhold(memory, at.word);
-    // Whether later stages may learn of a gap from this stage first.
+    // Whether this stage may be the first to report a gap to downstream stages.
     let may_report_gaps = B::FIRST && M::Head::MULTI_PRODUCER || may_withhold;
     loop {
         let next = place.next;
@@ -213,8 +213,8 @@ where
         place.next = extent.end;
         advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps)(place, false);
         if extent.backlog == 0 {
-            // A barrier on several producers' stamps looks for no more events than a batch takes, so a full
-            // batch may not be all there is.
+            // A barrier on several producers' stamps searches for at most one batch of events, so more events
+            // may be available after a full batch.
             pause.after_batch(
                 source,
                 (next, extent.end),
@@ -222,30 +222,30 @@ where
                 &words.counters,
             );
         } else if memory.cold().control.state() == State::Halted {
-            // The barrier doesn't look again at what it knows, which may fill the ring. A halt must be seen
-            // before that is handled.
+            // The barrier doesn't poll again while it has known events left, and these may fill the ring. A
+            // halt must be seen before they are handled.
             return Stopped::Halted;
         }
     }
 }
 
-/// Returns the size of a batch if no handler learns where batches end. The size then suits waiting stages and
-/// the cache: the next stage finds what this core has just handled nearby, and several producers' stamps are
-/// read shortly before their slots.
+/// Returns the batch size to use if no handler sees batch boundaries. The size is chosen for waiting stages
+/// and for the cache: the next stage finds the events that this core has just handled in a nearby cache, and
+/// several producers' stamps are read shortly before their slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
     // Of 256 to a whole ring, this was the fastest for rings of 8,192 and 65,536 events of 8 to 32 bytes:
     // docs/performance.md.
-    const EVENTS: usize = 2048;
-    const BYTES: usize = 64 << 10;
-    const LEAST: usize = 64;
-    (BYTES / size_of::<M::Event>().max(1)).clamp(LEAST, EVENTS).min(memory.ring())
+    const MAX_EVENTS: usize = 2048;
+    const MAX_BYTES: usize = 64 << 10;
+    const MIN_EVENTS: usize = 64;
+    (MAX_BYTES / size_of::<M::Event>().max(1)).clamp(MIN_EVENTS, MAX_EVENTS).min(memory.ring())
 }
 
-/// Returns what advances a stage: it stores the stage's progress in its word, wakes those that wait for it,
-/// and runs the stages fused to it. Its second argument is true if there may be gaps in what the stage has
-/// just handled.
+/// Returns a closure that advances a stage: it stores the stage's progress in its word, wakes its waiters,
+/// and runs the stages fused to it. Its second argument is true if there may be gaps in the events that the
+/// stage has just handled.
 ///
-/// Always the same closure, so that what is called with it is compiled once.
+/// It is always the same closure type, so that the functions that take it are compiled once.
 #[inline(always)]
 pub(super) fn advancing<'a, M: Memory, F: Waiters, T: Tail<M>>(
     memory: &'a M,
@@ -259,8 +259,8 @@ pub(super) fn advancing<'a, M: Memory, F: Waiters, T: Tail<M>>(
         if may_report_gaps {
             place.count_withheld(words);
         }
-        // Release: pairs with the Acquire loads of later stages and of the producers. They see what the stage
-        // did to the events, and which it has withheld.
+        // Release: pairs with the Acquire loads of downstream stages and of the producers. They see what the
+        // stage did to the events, and which it has withheld.
         words.word.store(place.next | gaps, Ordering::Release);
         wait::wake::<F>(&words.cold.advanced, memory.wakes(), || memory.wake_after(word));
         tail.follow(memory, place.next, gaps != 0);

@@ -31,7 +31,7 @@ where
 }
 
 impl<A, W, X, S, const WORKERS: usize> Shard<A, W, X, S, WORKERS> {
-    /// Pins each worker's thread to a core of its own.
+    /// Pins each worker's thread to its own core.
     #[must_use]
     pub fn core(mut self, cores: impl ShardCores<WORKERS>) -> Self {
         self.cores = cores.into_cores();
@@ -101,8 +101,8 @@ where
                     before: Vec::new(),
                 },
             };
-            // SAFETY: the caller guarantees the same. The workers' words follow each other from the shard's
-            // first word on.
+            // SAFETY: the caller upholds the same contract. The workers' words follow each other from the
+            // shard's first word on.
             unsafe { stage.launch::<B, F>(plan, word + index) }
         };
         let workers: Vec<_> = (0..WORKERS).map(worker).collect();

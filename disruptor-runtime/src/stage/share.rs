@@ -11,8 +11,9 @@ use crate::panics::drop_quietly;
 /// Decides which of a shard's workers gets an event.
 ///
 /// # Safety
-/// [`worker`](Self::worker) only reads, and of the event only the key that the shard's declaration names. If
-/// the workers write any part of the event, it returns the same answer to each of them.
+/// [`worker`](Self::worker) only reads, and the only part of the event that it reads is the key named in the
+/// shard's declaration. If the workers write any part of the event, it returns the same result to each of
+/// them.
 pub unsafe trait Share<E>: Clone + Send {
     /// Returns the index of this event's worker, which is below `workers`.
     ///
@@ -115,8 +116,8 @@ unsafe impl<E: Sync, K: Hash, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEven
     }
 }
 
-/// A type that can be the key of workers that write: its bits are the same for all readers, as reading them
-/// runs no code of the user's.
+/// A type that can be the key of workers that write: its bits are the same for all readers, because reading
+/// them runs no user code.
 ///
 /// # Safety
 /// [`bits`](Self::bits) depends on the value alone.
@@ -168,8 +169,8 @@ pub(crate) fn hash(key: &impl Hash) -> u64 {
     fold.finish()
 }
 
-/// Folds a key's words together, and leaves the mixing to `spread`. It is the same in every run, so that a
-/// replay shares alike.
+/// Folds a key's words together, and leaves the mixing to `spread`. The result is the same in every run, so
+/// that a replay assigns events to the same workers.
 struct Fold(u64);
 
 impl Hasher for Fold {
@@ -237,7 +238,7 @@ unsafe impl<E, A: Apply<E>, S: Share<E>, const WORKERS: usize> Apply<E> for Work
 
     #[inline(always)]
     unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
-        // SAFETY: the caller guarantees the same.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.share.worker(event, sequence, WORKERS) == self.index }
     }
 

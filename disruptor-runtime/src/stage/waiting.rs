@@ -1,7 +1,7 @@
 //! What a stage does while it has nothing to handle.
 //!
-//! The polling loop is inlined into the stage's loop, so that new events get to the handler without a return
-//! from a call. Rare cases are in functions of their own.
+//! The polling loop is inlined into the stage's loop, so that new events reach the handler without a function
+//! return in between. Rare cases are in separate functions.
 
 use std::time::Duration;
 
@@ -66,12 +66,13 @@ where
         }
         polls = next_poll(polls);
         if B::FIRST {
-            // The slot's cache line then comes together with that of the cursor, not after it.
+            // The slot's cache line then arrives together with the cursor's, not after it.
             prefetch_to_read(memory.slot(next as usize).cast());
         }
         let word = barrier.poll(memory, next, most);
         if progress::plainly_beyond(word, next) {
-            // The event's cache line is in the writer's cache. It comes while the stage prepares the batch.
+            // The event's cache line is in the writer's cache. It is fetched while the stage prepares the
+            // batch.
             prefetch_to_read(memory.slot(next as usize).cast());
             // A halt also ends a wait that has just found events.
             break if memory.cold().control.state() == State::Halted { word | HALT } else { word };

@@ -1,7 +1,8 @@
-//! loom's types: a model runs in every order of its threads, up to a bound, and each load returns every value
-//! that the memory model allows.
+//! loom's types: a model runs in every interleaving of its threads, up to a bound, and each load returns
+//! every value that the memory model allows.
 //!
-//! Time doesn't pass: a wait with a limit ends only by a wake-up, and a sleep yields. Threads aren't scoped.
+//! Time doesn't pass: even a wait with a timeout ends only by a wake-up, and a sleep yields. Threads aren't
+//! scoped.
 
 pub(crate) use loom::hint;
 pub(crate) use loom::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, fence};
@@ -21,7 +22,7 @@ loom::thread_local! {
     static MARK: Box<u8> = Box::new(0);
 }
 
-/// Returns the mark of the calling thread. loom's threads share one thread of the system.
+/// Returns the mark of the calling thread. loom's threads share one OS thread.
 pub(crate) fn thread_mark() -> usize {
     MARK.with(|mark| std::ptr::from_ref(&**mark).addr())
 }

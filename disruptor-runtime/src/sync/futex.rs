@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{AtomicU32, Ordering};
 
-/// A count that only rises, and wakes the threads that sleep on it. It may lie in memory that several
+/// A counter that only increases, and wakes the threads that sleep on it. It may live in memory that several
 /// processes share.
 #[repr(C)]
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl Futex {
     }
 }
 
-/// The kernel knows the sleepers by the address of the count.
+/// The kernel identifies the sleepers by the address of the count.
 #[cfg(all(target_os = "linux", not(any(disruptor_loom, disruptor_shuttle))))]
 #[derive(Debug, Default)]
 struct Sleepers;

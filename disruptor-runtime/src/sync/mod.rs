@@ -5,11 +5,11 @@
 //! | build | module | provides |
 //! |---|---|---|
 //! | any other | `ordinary` | the standard library's types, without a single extra instruction |
-//! | `--cfg disruptor_loom` | `exhaustive` | loom's: every order of a small model, with weak memory |
-//! | `--cfg disruptor_shuttle` | `random` | shuttle's: random orders of whole pipelines |
+//! | `--cfg disruptor_loom` | `exhaustive` | loom's: every interleaving of a small model, with weak memory |
+//! | `--cfg disruptor_shuttle` | `random` | shuttle's: random interleavings of whole pipelines |
 //!
-//! All three use the standard library for [`Arc`], for time, and where [`UnsafeCell`], [`Tally`], [`Mark`]
-//! and [`process`] say so. No model checks these.
+//! All three backends use the standard library for [`Arc`], for time, and where [`UnsafeCell`], [`Tally`],
+//! [`Mark`] and [`process`] say so. No model checks these.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ pub(crate) use std::cell::Cell;
 pub(crate) use std::cell::UnsafeCell;
 /// Hides values from the compiler, which no checker needs to know about.
 pub(crate) use std::hint::black_box;
-/// For values that are set once, before the threads start that read them.
+/// For values that are set once, before the threads that read them start.
 pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic::Ordering;
 pub(crate) use std::sync::{Arc, PoisonError, Weak};
@@ -65,10 +65,10 @@ impl Stopwatch {
     /// No turn yet.
     pub(crate) const NONE: Self = Self(None);
 
-    /// Whether the clock can measure such a short turn. Some clocks take longer to answer: those of a
-    /// chipset, and those that need a system call.
-    pub(crate) fn tells(turn: Duration) -> bool {
-        static ANSWERS_IN: LazyLock<Duration> = LazyLock::new(|| {
+    /// Whether the clock can measure such a short turn. Some clocks take longer than that to read: chipset
+    /// clocks, and clocks that need a system call.
+    pub(crate) fn can_measure(turn: Duration) -> bool {
+        static CLOCK_READ_TIME: LazyLock<Duration> = LazyLock::new(|| {
             let answers = (0..8).map(|_| Instant::now().elapsed());
             answers.min().unwrap_or_default()
         });
@@ -76,7 +76,7 @@ impl Stopwatch {
         if PRETENDED_TURN.get().is_some() {
             return true;
         }
-        *ANSWERS_IN < turn / 4
+        *CLOCK_READ_TIME < turn / 4
     }
 
     /// Returns the time since the last turn, if there was one and the clock has moved.
@@ -100,8 +100,8 @@ thread_local! {
     pub(crate) static PRETENDED_TURN: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// A value of each thread, kept between two calls. In models all threads share it, and so do successive runs:
-/// there it must make no difference.
+/// A thread-local value, kept between two calls. In models it is shared by all threads and by successive
+/// runs, so it must not affect their behaviour.
 macro_rules! of_thread {
     ($name:ident: $type:ty = $first:expr) => {
         ::std::thread_local! {
@@ -112,8 +112,8 @@ macro_rules! of_thread {
 
 pub(crate) use of_thread;
 
-/// Goes between a store and a load if the store is sure to be seen in time. In models, where nothing is sure
-/// to happen soon, this is a fence; elsewhere it costs nothing.
+/// Placed between a store and a load when the code relies on the store becoming visible in time. Models
+/// guarantee no such timing, so there this is a fence; elsewhere it costs nothing.
 #[inline(always)]
 pub(crate) fn seen_in_time() {
     if cfg!(any(disruptor_loom, disruptor_shuttle)) {
@@ -132,8 +132,8 @@ pub(crate) fn spin_for(time: Duration) {
     }
 }
 
-/// What belongs to the process, and outlives any pipeline and any run of a model. Nothing in it waits for
-/// another thread.
+/// Process-wide state, which outlives any pipeline and any run of a model. Nothing in it waits for another
+/// thread.
 pub(crate) mod process {
     #[cfg(feature = "tracing")]
     pub(crate) use std::sync::Condvar;
@@ -148,7 +148,7 @@ pub(crate) mod process {
     pub(crate) use std::thread;
 }
 
-/// Locks the mutex, also after a panic elsewhere: our locked data is consistent between any two statements.
+/// Locks the mutex, ignoring poisoning: our locked data is consistent between any two statements.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,8 +9,8 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, 
 pub(crate) use std::sync::{Condvar, Mutex, MutexGuard};
 pub(crate) use std::{hint, thread};
 
-/// Returns the mark of the calling thread. No two threads of a process ever have the same, and none has 0.
-/// Threads of two processes have the same once in 2⁴⁰ pairs of processes.
+/// Returns the mark of the calling thread. Marks are unique within a process, and never 0. The marks of two
+/// processes collide in one of 2⁴⁰ pairs of processes.
 #[inline]
 pub(crate) fn thread_mark() -> usize {
     std::thread_local! {

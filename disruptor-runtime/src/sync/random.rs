@@ -1,7 +1,8 @@
-//! shuttle's types: a pipeline runs in many random orders of its threads. Every ordering counts as `SeqCst`
-//! here; loom checks what weaker ones allow.
+//! shuttle's types: a pipeline runs in many random interleavings of its threads. Every memory ordering is
+//! treated as `SeqCst` here; loom checks what weaker orderings allow.
 //!
-//! Time doesn't pass: a wait with a limit ends only by a wake-up, and a sleep yields. Threads aren't scoped.
+//! Time doesn't pass: even a wait with a timeout ends only by a wake-up, and a sleep yields. Threads aren't
+//! scoped.
 
 pub(crate) use shuttle::hint;
 pub(crate) use shuttle::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, fence};
@@ -17,7 +18,7 @@ pub(crate) mod thread {
     }
 }
 
-/// Returns the mark of the calling thread. shuttle's threads share one thread of the system.
+/// Returns the mark of the calling thread. shuttle's threads share one OS thread.
 pub(crate) fn thread_mark() -> usize {
     usize::from(thread::current().id()) + 1
 }

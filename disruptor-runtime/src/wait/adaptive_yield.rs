@@ -1,23 +1,24 @@
-//! When a spinning waiter yields to other threads.
+//! Decides when a spinning waiter yields to other threads.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::sync::{Stopwatch, of_thread, thread};
 
-/// How long a yield takes if other threads that yield share the core. A shorter one has found no other
-/// thread. A longer one has found a thread that keeps the core, and yielding to it more often gains nothing.
+/// How long a yield takes if the core is shared with other yielding threads. A shorter yield has found no
+/// other thread. A longer yield has found a thread that keeps the core, and yielding to it more often gains
+/// nothing.
 const SHARED_TURN: RangeInclusive<Duration> = Duration::from_micros(2)..=Duration::from_micros(200);
 
 /// A waiter that shares its core yields this many times as often.
 const TIMES_AS_OFTEN: u32 = 16;
 
-// Kept per thread, as waits have no field for it, and sharing a core concerns everything that runs on the
-// thread.
+// Thread-local, because wait strategies have no field for it, and sharing a core affects everything that runs
+// on the thread.
 of_thread!(SHARES_CORE: bool = false);
 
-/// Yields at every `interval`th fruitless poll in a row, and sooner if the last yield has shown that others
-/// wait for this core. Returns whether it has yielded.
+/// Yields at every `interval`th consecutive empty poll, and sooner if the last yield showed that other
+/// threads are waiting for this core. Returns whether it yielded.
 #[inline]
 pub(super) fn yield_if_due(polls: u32, interval: u32) -> bool {
     let short = interval / TIMES_AS_OFTEN;
@@ -30,7 +31,7 @@ pub(super) fn yield_if_due(polls: u32, interval: u32) -> bool {
 
 #[cold]
 fn yield_and_time_it() {
-    if !Stopwatch::tells(*SHARED_TURN.start()) {
+    if !Stopwatch::can_measure(*SHARED_TURN.start()) {
         return thread::yield_now();
     }
     let mut lap = Stopwatch::NONE;
@@ -78,8 +79,8 @@ mod tests {
 
     #[test]
     fn clock_that_is_too_coarse_for_a_turn_is_not_used() {
-        assert!(Stopwatch::tells(Duration::from_secs(10)));
-        assert!(!Stopwatch::tells(Duration::ZERO));
+        assert!(Stopwatch::can_measure(Duration::from_secs(10)));
+        assert!(!Stopwatch::can_measure(Duration::ZERO));
     }
 
     #[test]

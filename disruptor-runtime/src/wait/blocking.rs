@@ -1,20 +1,20 @@
-//! A wait that parks.
+//! A wait strategy that parks.
 
 use super::{Idle, Wait};
 use crate::sync::hint;
 
 /// Spins for a few polls, then parks until a publisher wakes it.
 ///
-/// It takes no processor time while idle. A stage that waits for another stage parks in the same way.
-/// Publishers, and the stages that it waits for, pay a fence for each publication, and a system call if a
-/// waiter is parked.
+/// It uses no CPU time while idle. A stage that waits for another stage parks in the same way. Publishers,
+/// and the stages that it waits for, pay for a fence on each publication, and for a system call if a waiter
+/// is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Blocking {
     spins: u32,
 }
 
 impl Blocking {
-    /// Creates a wait that spins for `spins` polls before it parks.
+    /// Creates a wait strategy that spins for `spins` polls before it parks.
     #[must_use]
     pub const fn after(spins: u32) -> Self {
         Self { spins }

@@ -1,12 +1,12 @@
-//! Marks the waits whose waiters get wake-ups.
+//! Marks the wait strategies whose waiters get wake-ups.
 
 use super::{Blocking, LiteBlocking, PhasedBackoff, TimeoutBlocking, Wait};
 
-/// A wait that blocks: its [`BLOCKS`](Wait::BLOCKS) is true, so publishers send it wake-ups.
+/// A wait strategy that blocks: its [`BLOCKS`](Wait::BLOCKS) is true, so publishers send it wake-ups.
 ///
-/// A producer with such a wait can also sleep in a task (`publish_async`, feature `async`). Implement this
-/// trait for a wait of your own whose `BLOCKS` is true. If `BLOCKS` is false, using such a producer in a task
-/// doesn't compile.
+/// A producer with such a strategy can also sleep in an async task (`publish_async`, feature `async`).
+/// Implement this trait for a custom strategy whose `BLOCKS` is true. If `BLOCKS` is false, using such a
+/// producer in a task doesn't compile.
 #[diagnostic::on_unimplemented(
     message = "a task needs a producer whose wait blocks, and `{Self}` does not",
     label = "nothing would wake this producer",

@@ -1,33 +1,33 @@
-//! A wait that parks, and pays for its own wake-ups.
+//! A wait strategy that parks, and pays for its own wake-ups.
 
 use super::{Idle, Wait};
 use crate::sync::hint;
 
-/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. The parking thread pays for the
-/// order between its last poll and the next publication; publishers don't.
+/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. The parking thread, not the
+/// publishers, pays for the memory ordering between its last poll and the next publication.
 ///
-/// With `Blocking`, each publication takes a fence, some ten nanoseconds, even if nobody is parked. Here it
-/// takes the load of a word that hardly ever changes. In return, each parking takes one more system call
-/// (`membarrier`, Linux), which also interrupts every core that runs a thread of this process for about a
-/// microsecond.
+/// With `Blocking`, each publication costs a fence, about ten nanoseconds, even if nobody is parked. Here it
+/// costs one load of a word that hardly ever changes. In return, each park takes one more system call
+/// (`membarrier`, Linux), which also interrupts, for about a microsecond, every core that runs a thread of
+/// this process.
 ///
-/// Choose it for streams that flow most of the time and pause now and then. Choose `Blocking` for a stream
-/// that parks between any two events, and where other cores must not be interrupted. No wake-up is lost.
-/// Where the system has no `membarrier`, this is `Blocking`. If the process enters a sandbox that refuses
-/// `membarrier` after its pipeline has started, the waiter still parks, and also polls every millisecond.
+/// Choose it for streams that are busy most of the time and occasionally idle. Choose `Blocking` if the stage
+/// parks between any two events, or if other cores must not be interrupted. No wake-up is lost. If the OS has
+/// no `membarrier`, this behaves like `Blocking`. If the process enters a sandbox that rejects `membarrier`
+/// after its pipeline has started, the waiter still parks, and also polls every millisecond.
 ///
-/// LMAX's strategy of this name saves the lock while nobody is parked. `Blocking` saves it, too, and neither
-/// wakes a thread again that is already waking up.
+/// LMAX's strategy of this name avoids the lock while nobody is parked. `Blocking` also avoids it, and
+/// neither strategy wakes a thread that is already waking up.
 ///
 /// Publishing gets cheaper only if all blocking waiters on the same stage, or on the producers, use this
-/// wait: one that uses `Blocking` brings the fence back.
+/// strategy: a single waiter that uses `Blocking` brings the fence back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiteBlocking {
     spins: u32,
 }
 
 impl LiteBlocking {
-    /// Creates a wait that spins for `spins` polls before it parks.
+    /// Creates a wait strategy that spins for `spins` polls before it parks.
     #[must_use]
     pub const fn after(spins: u32) -> Self {
         Self { spins }

@@ -3,19 +3,19 @@
 //! | strategy | uses a core while idle | wakes up after | costs publishers |
 //! |---|---|---|---|
 //! | [`BusySpin`] | yes | a cache miss | nothing |
-//! | [`SpinHint`] | yes, but spares the hyper-thread beside it | a cache miss and a hint | nothing |
-//! | [`Yielding`] | yes, but yields it | a cache miss, or a turn of the scheduler | nothing |
-//! | [`Sleeping`] | no | up to its pause | nothing |
+//! | [`SpinHint`] | yes, but spares the sibling hyper-thread | a cache miss and a hint | nothing |
+//! | [`Yielding`] | yes, but yields it | a cache miss, or a scheduler time slice | nothing |
+//! | [`Sleeping`] | no | up to one sleep interval | nothing |
 //! | [`Blocking`] | no | a wake-up by the kernel | a fence per publication |
 //! | [`LiteBlocking`] | no | a wake-up by the kernel | hardly anything: the parking thread pays |
 //! | [`TimeoutBlocking`] | no | a wake-up by the kernel | a fence per publication |
 //! | [`PhasedBackoff`] | no, after a while | what its current phase takes | what its last phase costs |
 //!
-//! The default is a [`PhasedBackoff`] that ends in [`Sleeping`]. It wakes up after at most a pause of 50 µs
-//! and the kernel's timer. A single producer pays only for the wake-up of a stage that had no events for
-//! 10 ms. Each of several producers also loads one word per publication.
+//! The default is a [`PhasedBackoff`] that ends in [`Sleeping`]. It wakes up within one 50 µs sleep plus the
+//! kernel's timer slack. A single producer pays only for waking a stage that had no events for 10 ms. With
+//! several producers, each also loads one word per publication.
 //!
-//! `docs/waits.md` has the figures and the program that measures them.
+//! `docs/waits.md` has the measurements and the program that produces them.
 
 mod adaptive_yield;
 mod blocking;
@@ -63,19 +63,19 @@ pub enum Idle {
     ///
     /// Wake-ups are sent only if [`Wait::BLOCKS`] is true. Otherwise this is a short sleep.
     Park(Option<Duration>),
-    /// Call the handler's [`on_timeout`](crate::Handler::on_timeout), as nothing has come for the time that
-    /// the wait sets; then poll again. A producer treats this as [`Look`](Self::Look).
+    /// Call the handler's [`on_timeout`](crate::Handler::on_timeout), because no event has arrived within the
+    /// strategy's timeout; then poll again. A producer treats this as [`Look`](Self::Look).
     Timeout,
 }
 
 /// Decides how a stage, a producer or a poller waits.
 ///
-/// An implementation needn't care about stopping, but [`idle`](Self::idle) must return. Between two calls,
-/// the loop reads the words that also carry ends, failures and halts, and a stage checks for an external
-/// close at least before every fourth call.
+/// An implementation doesn't have to handle shutdown, but [`idle`](Self::idle) must return. Between two
+/// calls, the loop reads the words that also carry ends, failures and halts, and a stage checks for an
+/// external close at least before every fourth call.
 ///
 /// If `idle` panics while one of several producers waits, the producer keeps its claim, because later claims
-/// depend on it. The panic continues when there is room, or when the pipeline has ended.
+/// depend on it. The panic propagates once there is room, or once the pipeline has ended.
 ///
 /// ```
 /// use std::thread;
@@ -117,7 +117,7 @@ pub trait Wait: Send + 'static {
     const LITE: bool = false;
 
     /// True if the waiter parks only after a long idle time, costs publishers no more than the load of a
-    /// word, and polls again by itself now and then.
+    /// word, and periodically polls again on its own.
     #[doc(hidden)]
     const DOZES: bool = false;
 
@@ -125,7 +125,8 @@ pub trait Wait: Send + 'static {
     #[doc(hidden)]
     const ONLY_SLEEPS: bool = false;
 
-    /// Returns [`DOZES`](Self::DOZES). A type-erased wait, whose type doesn't know it, asks the wait inside.
+    /// Returns [`DOZES`](Self::DOZES). A type-erased strategy, which can't know this from its type, delegates
+    /// to the inner strategy.
     #[doc(hidden)]
     fn dozes(&self) -> bool {
         Self::DOZES
@@ -135,30 +136,30 @@ pub trait Wait: Send + 'static {
     /// success. After `u32::MAX` it continues from 2³¹.
     fn idle(&mut self, polls: u32) -> Idle;
 
-    /// Returns false if the stage must never pause to let events gather.
+    /// Returns false if the stage must never rest (delay briefly) to let events accumulate.
     ///
-    /// A stage that handles events about as fast as they come polls after every few of them. Each poll takes
-    /// the cache line of the polled word away from its writer, so both threads run in step, at the pace of
+    /// A stage that handles events about as fast as they arrive polls after every few events. Each poll takes
+    /// the polled word's cache line away from its writer, so both threads run in lockstep, at the pace of
     /// that line. In a stream of more than 20 M events/s, or 5 M with events of 32 bytes or more, a stage
-    /// therefore tries whether the stream gets faster if it rests for 2 µs after small batches: those of 4 to
-    /// 511 events that its first poll found and that left no events waiting. It keeps resting while the
-    /// stream is at least 1.5 times as fast that way.
+    /// therefore tests whether the stream gets faster if it rests for 2 µs after small batches. A small batch
+    /// has 4 to 511 events, was found by the first poll, and left no events waiting. The stage keeps resting
+    /// as long as that makes the stream at least 1.5 times as fast.
     ///
-    /// Several producers wait for the stage's cache lines at each event. A stage that reads directly from
-    /// them tries rests from 1 M events/s on, and after any batch of up to 511 events.
+    /// With several producers, each waits for the stage's cache lines at each event. A stage that reads
+    /// directly from them tests rests from 1 M events/s on, and after any batch of up to 511 events.
     ///
-    /// A trial takes some 0.2 ms. The stage repeats it every 10 ms while rests pay off, and otherwise less
-    /// and less often, down to once a second. A rest is no wait: it doesn't call [`idle`](Self::idle). The
-    /// stage calls this method once, when it starts.
+    /// A trial takes about 0.2 ms. The stage repeats it every 10 ms while rests pay off, and otherwise less
+    /// and less often, down to once a second. A rest doesn't call [`idle`](Self::idle). The stage calls this
+    /// method once, when it starts.
     fn gathers(&self) -> bool {
         true
     }
 
     /// Returns true if this waiter yields its core to other threads before it sleeps or parks.
     ///
-    /// A stage that lets events gather then yields, too: at the beginning of each rest, and once after a
-    /// batch of up to 511 events that follows a larger one, as happens where threads share a core. The stage
-    /// calls this method once, when it starts.
+    /// If so, a stage that lets events accumulate also yields: at the beginning of each rest, and once after
+    /// a batch of up to 511 events that follows a larger batch, which happens when threads share a core. The
+    /// stage calls this method once, when it starts.
     fn gives_way(&self) -> bool {
         false
     }
@@ -185,7 +186,7 @@ mod tests {
     use super::restless::Restless;
     use super::*;
 
-    /// Returns what a wait answers at its first polls, with runs of equal answers folded.
+    /// Returns a wait strategy's results for its first polls, with runs of equal results collapsed.
     fn answers<W: Wait>(mut wait: W, polls: u32) -> Vec<Idle> {
         let mut all: Vec<_> = (0..polls).map(|poll| wait.idle(poll)).collect();
         all.dedup();

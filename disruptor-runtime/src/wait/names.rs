@@ -1,5 +1,5 @@
-//! The waits' names as values. In `wait: Yielding` the name means a default value, which the macro makes. If
-//! the name is misspelt, rustc suggests the right one from here.
+//! The names of the wait strategies as values. In `wait: Yielding` the name stands for a default value, which
+//! the macro creates. If the name is misspelt, rustc suggests the right one from here.
 #![allow(non_upper_case_globals)]
 
 /// [`Yielding`](super::Yielding)

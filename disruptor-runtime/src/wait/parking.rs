@@ -1,4 +1,4 @@
-//! Parking for stages, producers and pollers whose wait asks for it.
+//! Parking for stages, producers and pollers whose wait strategy asks for it.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::sync::thread;
 /// Parks as `wait` has asked: until `barrier` lets more than `next` through, `limit` has passed, or `over`
 /// returns true. The thread that makes `over` true must also wake all waiters.
 ///
-/// Returns true if an event is on its way that may not be published yet. The waiter must then begin to wait
-/// anew, so that it doesn't park again at once.
+/// Returns true if an event is in flight that may not be published yet. The waiter must then restart its
+/// wait, so that it doesn't park again immediately.
 pub(crate) fn park<M: Memory, B: Barrier<M>, W: Wait>(
     wait: &W,
     memory: &M,
@@ -46,30 +46,31 @@ pub(crate) fn park<M: Memory, B: Barrier<M>, W: Wait>(
     is_woken
 }
 
-/// Issues the fence for a waiter whose publishers don't. Call it after the waiter is registered as parked,
-/// and before its last poll. Returns true if the system refuses the fence: the waiter must then poll again,
-/// and never park without a limit.
+/// Issues the fence for a waiter whose publishers don't fence. Call it after the waiter is registered as
+/// parked, and before its last poll. Returns true if the kernel rejects the fence: the waiter must then poll
+/// again, and never park without a timeout.
 #[inline]
 pub(crate) fn must_not_park<W: Wait>() -> bool {
     W::LITE && !asymmetric::heavy_fence()
 }
 
-/// Returns true if publishers may miss a parked waiter with this wait. It must then park with a limit, or not
-/// at all.
+/// Returns true if publishers may miss a parked waiter with this strategy. Such a waiter must park with a
+/// timeout, or not at all.
 #[inline]
 pub(crate) fn may_be_missed<W: Wait>() -> bool {
     W::LITE && asymmetric::is_refused()
 }
 
-/// Does the slow first-time work of a wait. Call it before a pipeline starts.
+/// Does a wait strategy's slow one-time initialization. Call it before a pipeline starts.
 pub(crate) fn prepare<W: Wait>() {
     if W::LITE {
         asymmetric::register();
     }
 }
 
-/// Park limit where a wake-up may be missed.
+/// The park timeout when a wake-up may be missed.
 const MISSED_PARK: Duration = Duration::from_millis(1);
 
-/// How long a wait sleeps that returns [`Idle::Park`](super::Idle::Park) although its `BLOCKS` is false.
+/// How long to sleep when a strategy returns [`Idle::Park`](super::Idle::Park) although its `BLOCKS` is
+/// false.
 pub(crate) const UNDECLARED_PARK: Duration = Duration::from_micros(50);

@@ -1,4 +1,4 @@
-//! A wait in phases.
+//! A wait strategy with phases.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use super::sleeping::FIRST_PAUSE;
 use super::{Idle, Sleeping, Wait};
 use crate::sync::{hint, thread};
 
-/// Spins, then yields, then waits as its last phase does. With [`Sleeping`] as last phase it is a pipeline's
-/// default.
+/// Spins, then yields, then falls back to its last phase. With [`Sleeping`] as the last phase it is a
+/// pipeline's default.
 ///
-/// With that last phase, it parks once nothing has come for 100 of its pauses, some 10 ms. An idle stage then
-/// costs next to nothing, and wakes up sooner than at the end of a pause. In return, the first event after
-/// such a time pays for the wake-up. Until then a single producer pays nothing, and each of several loads one
-/// word per publication, without a fence. [`Sleeping`] alone never parks, and costs none of them anything.
+/// With that last phase, it parks once no event has arrived for 100 sleeps, about 10 ms. An idle stage then
+/// costs next to nothing, and wakes up faster than from a sleep. In return, the first event after such an
+/// idle period pays for the wake-up. Until then a single producer pays nothing; with several producers, each
+/// loads one word per publication, without a fence. [`Sleeping`] alone never parks, and costs the producers
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PhasedBackoff<Last = Sleeping> {
     spins: u32,
@@ -20,13 +21,13 @@ pub struct PhasedBackoff<Last = Sleeping> {
     last: Last,
 }
 
-/// The number of polls after a pause each before it parks.
+/// The number of sleeps, each followed by a poll, before it parks.
 const PAUSES: u32 = 100;
 
-/// The longest time that it parks at once. Publishers wake it, but they may miss it if they have claimed
-/// their event before it parked, and take long to write it. So it parks for [`FIRST_DOZE`] at first, and each
-/// time for twice as long: such an event waits no longer than it took to write.
-const DOZE: Duration = Duration::from_millis(100);
+/// The maximum duration of one park. Publishers wake the waiter, but they may miss it if they claimed their
+/// event before it parked and take a long time to write it. So it parks for [`FIRST_DOZE`] at first, and
+/// doubles the duration each time: such an event is delayed by no more than the time it took to write.
+const MAX_DOZE: Duration = Duration::from_millis(100);
 const FIRST_DOZE: Duration = Duration::from_micros(50);
 
 impl<Last> PhasedBackoff<Last> {
@@ -44,7 +45,7 @@ impl<Last> PhasedBackoff<Last> {
 }
 
 impl Default for PhasedBackoff {
-    /// Spins for 100 polls, yields for 200, then pauses as [`Sleeping`] does.
+    /// Spins for 100 polls, yields for 200, then sleeps as [`Sleeping`] does.
     fn default() -> Self {
         Self::before(Sleeping::default())
     }
@@ -75,7 +76,7 @@ impl<Last: Wait> Wait for PhasedBackoff<Last> {
             && let first = self.spins.saturating_add(self.yields).max(FIRST_PAUSE).saturating_add(PAUSES)
             && let Some(dozes) = polls.checked_sub(first)
         {
-            Idle::Park(Some((FIRST_DOZE * (1 << dozes.min(16))).min(DOZE)))
+            Idle::Park(Some((FIRST_DOZE * (1 << dozes.min(16))).min(MAX_DOZE)))
         } else {
             // Not counted from 0: the first polls of the last phase would only repeat the phases before it.
             self.last.idle(polls)

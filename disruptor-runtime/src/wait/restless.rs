@@ -1,4 +1,4 @@
-//! A wait that allows no rests, for tests.
+//! A wait strategy that allows no rests, for tests.
 
 use super::{Idle, Wait};
 

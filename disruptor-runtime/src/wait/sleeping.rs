@@ -1,4 +1,4 @@
-//! A wait that sleeps.
+//! A wait strategy that sleeps.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ pub struct Sleeping {
 
 const SPINS: u32 = 100;
 const YIELDS: u32 = 100;
-/// The first poll that follows a pause.
+/// The first poll that follows a sleep.
 pub(super) const FIRST_PAUSE: u32 = SPINS + YIELDS;
 
 impl Sleeping {
-    /// Creates a wait whose pauses take at least `pause`. The kernel's timer adds to each (50 µs and more on
-    /// Linux). A stage may take four pauses to notice an external close.
+    /// Creates a strategy that sleeps for at least `pause` between polls. The kernel's timer slack adds to
+    /// each sleep (50 µs or more on Linux). A stage may take four sleeps to notice an external close.
     #[must_use]
     pub const fn with_pause(pause: Duration) -> Self {
         Self { pause }
@@ -26,7 +26,7 @@ impl Sleeping {
 }
 
 impl Default for Sleeping {
-    /// Pauses for 50 µs.
+    /// Sleeps for 50 µs between polls.
     fn default() -> Self {
         Self::with_pause(Duration::from_micros(50))
     }

@@ -1,17 +1,16 @@
-//! A wait that spins with a hint to the processor.
+//! A wait strategy that spins with a hint to the CPU.
 
 use super::{Idle, Wait, adaptive_yield};
 use crate::sync::hint;
 
-/// Tells the processor before each poll that this is a spin loop ([`std::hint::spin_loop`]: `PAUSE`,
-/// `YIELD`).
+/// Tells the CPU before each poll that this is a spin loop ([`std::hint::spin_loop`]: `PAUSE`, `YIELD`).
 ///
-/// It polls less often than [`BusySpin`](super::BusySpin), as the hint takes 10 to 140 cycles. In return, it
-/// leaves the core's units and power to the hyper-thread beside it, and keeps the word's cache line less
-/// busy.
+/// It polls less often than [`BusySpin`](super::BusySpin), because the hint takes 10 to 140 cycles. In
+/// return, it leaves the core's execution units and power budget to the sibling hyper-thread, and causes less
+/// traffic on the word's cache line.
 ///
-/// For threads that have a core of their own. Every 256th fruitless poll in a row yields to another thread,
-/// and every 16th while other threads that spin or yield share the core.
+/// Use it for threads that have a dedicated core. Every 256th consecutive empty poll yields to another
+/// thread; every 16th does while the core is shared with other threads that spin or yield.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpinHint;
 

@@ -1,31 +1,32 @@
-//! A wait that parks for a limited time.
+//! A wait strategy that parks for a limited time.
 
 use std::time::{Duration, Instant};
 
 use super::{Idle, Wait};
 use crate::sync::hint;
 
-/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. Each time that nothing has come
-/// for the limit, the stage calls its handler's [`on_timeout`](crate::Handler::on_timeout) on its own thread:
-/// to send a heartbeat, flush what was held back, or raise an alarm about a silent feed.
+/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. Whenever no event has arrived
+/// within the time limit, the stage calls its handler's [`on_timeout`](crate::Handler::on_timeout) on its own
+/// thread. Use this to send a heartbeat, flush buffered output, or raise an alarm about a silent feed.
 ///
-/// The time runs from the end of the spinning, and again from each call. It is a minimum: the kernel's timer
-/// and scheduler add to it. Limits below a microsecond count as one. The stage never calls `on_timeout` while
-/// events flow, however slow the handler is. A producer with this wait polls again and goes on waiting.
+/// The timer starts when the spinning ends, and restarts after each call. The limit is a minimum: the
+/// kernel's timer and scheduler add to it. Limits below a microsecond are rounded up to one. The stage never
+/// calls `on_timeout` while events keep arriving, however slow the handler is. A producer with this strategy
+/// polls again and keeps waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutBlocking {
     limit: Duration,
     spins: u32,
-    /// The number of the last poll. Within one idle time the next number is always higher.
+    /// The number of the last poll. Within one idle period the next number is always higher.
     last_poll: u32,
-    /// When the limit ends; none if that is too far away for an [`Instant`].
+    /// The deadline, or `None` if it is too far away for an [`Instant`].
     deadline: Option<Instant>,
 }
 
-const SHORTEST: Duration = Duration::from_micros(1);
+const MIN_TIMEOUT: Duration = Duration::from_micros(1);
 
 impl TimeoutBlocking {
-    /// Creates a wait that calls `on_timeout` each time that nothing has come for `limit`.
+    /// Creates a strategy that calls `on_timeout` whenever no event has arrived for `limit`.
     #[must_use]
     pub const fn with_limit(limit: Duration) -> Self {
         Self { limit, spins: 100, last_poll: u32::MAX, deadline: None }
@@ -57,7 +58,7 @@ impl Wait for TimeoutBlocking {
             self.deadline = None;
             return Idle::Look;
         }
-        let (now, limit) = (Instant::now(), self.limit.max(SHORTEST));
+        let (now, limit) = (Instant::now(), self.limit.max(MIN_TIMEOUT));
         match self.deadline.filter(|_| same_idle_time) {
             None => {
                 self.deadline = now.checked_add(limit);
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn limit_of_zero_still_parks_and_the_longest_never_ends() {
         let mut wait = TimeoutBlocking::with_limit(Duration::ZERO).spins(0);
-        assert_eq!(wait.idle(0), Idle::Park(Some(SHORTEST)));
+        assert_eq!(wait.idle(0), Idle::Park(Some(MIN_TIMEOUT)));
         let mut wait = TimeoutBlocking::with_limit(Duration::MAX).spins(0);
         assert_eq!((wait.idle(0), wait.idle(1)), (Idle::Park(None), Idle::Park(None)));
     }

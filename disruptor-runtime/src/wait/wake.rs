@@ -1,4 +1,4 @@
-//! How publishers wake those that wait for them.
+//! How publishers wake their waiters.
 
 use super::Wait;
 use crate::signal::Waiting;
@@ -40,7 +40,7 @@ impl Wake {
     }
 }
 
-/// The waits of all waiters at one signal, as a type: a wait, or nested pairs of waits.
+/// The wait strategies of all waiters at one signal, as a type: one strategy, or nested pairs of them.
 #[doc(hidden)]
 pub trait Waiters: 'static {
     /// How to wake all of them.
@@ -65,7 +65,7 @@ impl<A: Waiters, B: Waiters> Waiters for (A, B) {
     const WAKE: Wake = A::WAKE.max(B::WAKE);
 }
 
-/// True if some of the waiters `F` block, and don't only doze.
+/// True if some of the waiters `F` block rather than merely doze.
 pub(crate) const fn some_block<F: Waiters>() -> bool {
     matches!(F::WAKE, Wake::Lite | Wake::Fenced)
 }

@@ -1,4 +1,4 @@
-//! Stages and pollers that are added and removed while events flow.
+//! Stages and pollers that are added and removed while the pipeline runs.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use super::{Event, Recorder, check_complete, parks};
 
 const EVENTS: u64 = 8;
 
-/// A limit that never ends a wait, because time doesn't pass.
-const FOR_EVER: Duration = Duration::from_secs(1 << 32);
+/// A timeout that never expires, because time doesn't pass.
+const FOREVER: Duration = Duration::from_secs(1 << 32);
 
 fn event(number: u64) -> Event {
     Event { producer: 0, number, doubled: 0 }
@@ -54,7 +54,8 @@ fn adding_and_removing_stages_loses_no_event() {
     });
 }
 
-/// A poller between two stages is dropped while events flow, and the later stage still gets every event.
+/// A poller between two stages is dropped while the pipeline runs, and the downstream stage still gets every
+/// event.
 #[test]
 fn dropping_a_poller_between_stages_loses_no_event() {
     explore("dropping_a_poller_between_stages_loses_no_event", || {
@@ -71,7 +72,7 @@ fn dropping_a_poller_between_stages_loses_no_event() {
         let polls = thread::spawn(move || {
             let mut seen = Vec::new();
             while seen.len() < 3 {
-                match between.poll_within(FOR_EVER, |event, _, _| seen.push(*event)) {
+                match between.poll_within(FOREVER, |event, _, _| seen.push(*event)) {
                     Ok(Poll::Handled(_)) => {}
                     Ok(nothing) => panic!("{nothing:?}: time has passed"),
                     Err(PollError::Closed(_)) => break,

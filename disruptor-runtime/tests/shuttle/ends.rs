@@ -56,7 +56,7 @@ fn a_failure_ends_all_stages_and_producers() {
         assert_eq!(ended.expect_err("it failed").stage(), "fails");
         // Stages before the failure handle everything that was granted.
         assert!(handlers.take::<Recorder>("before").expect("it is there").0.len() as u64 <= own + theirs);
-        // Later stages end before the event that failed.
+        // Downstream stages end before the event that failed.
         assert!(handlers.take::<Recorder>("behind").expect("it is there").0.len() <= 3);
     });
 }

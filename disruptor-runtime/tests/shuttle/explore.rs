@@ -1,4 +1,4 @@
-//! Runs a test in many orders of its threads, each of which follows from a seed: known seeds first, then new
+//! Runs a test in many interleavings of its threads, each determined by a seed: known seeds first, then new
 //! ones.
 
 use std::env;
@@ -10,10 +10,10 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 /// Seeds that have revealed a defect, each with its test and its scheduler, `random` or `pct`.
 const KNOWN: &str = include_str!("seeds.txt");
 
-/// The number of PCT orders for each seed. PCT learns from the first how long a run is.
+/// The number of PCT schedules for each seed. PCT uses the first to measure the length of a run.
 const OF_ONE_SEED: usize = 20;
 
-/// The number of interruptions in each PCT order.
+/// The number of preemptions in each PCT schedule.
 const DEPTH: usize = 3;
 
 #[derive(Clone, Copy, Debug)]

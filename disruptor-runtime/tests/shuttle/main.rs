@@ -1,10 +1,10 @@
-//! Whole pipelines in random orders of their threads, with shuttle: `ci/shuttle`, or `RUSTFLAGS="--cfg
+//! Whole pipelines in random interleavings of their threads, with shuttle: `ci/shuttle`, or `RUSTFLAGS="--cfg
 //! disruptor_shuttle" cargo test -p disruptor-runtime --release --test shuttle`.
 //!
 //! These pipelines are too large for an exhaustive search with loom: two producers, up to five stages, and
-//! waits that park. Each order follows from a seed, which a failing test prints. Add that seed to
-//! `seeds.txt`, and later runs try it first. Shuttle treats every ordering as `SeqCst`, so only the loom
-//! models check weaker ones. Time doesn't pass, so no time limit ends a wait.
+//! waits that park. Each interleaving is determined by a seed, which a failing test prints. Add that seed to
+//! `seeds.txt`, and later runs try it first. Shuttle treats every memory ordering as `SeqCst`, so only the
+//! loom models check weaker ones. Time doesn't pass, so no wait times out.
 #![cfg(disruptor_shuttle)]
 
 mod changes;

@@ -29,7 +29,7 @@ impl Writer for Dot {
     }
 
     fn gate(&mut self, from: Node, label: &str) {
-        // This arrow leads back to the producer, and must not affect the places of the nodes.
+        // This arrow leads back to the producer, and must not affect the layout of the nodes.
         let style = "style=dashed, constraint=false";
         self.lines.push(format!("    {from} -> {} [{style}, label=\"{}\"];", Node::Producer, escape(label)));
     }
@@ -40,7 +40,7 @@ impl Writer for Dot {
     }
 }
 
-/// Escapes a text for a string in double quotes.
+/// Escapes text for a double-quoted string.
 fn escape(line: &str) -> String {
     line.replace('\\', r"\\").replace('"', r#"\""#)
 }

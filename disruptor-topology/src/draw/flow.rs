@@ -34,7 +34,8 @@ pub(super) trait Writer {
     fn close(self) -> String;
 }
 
-/// Writes the producer, the stages, the arrows along which they wait, and those that hold back the producer.
+/// Writes the producer, the stages, the arrows between them, and the arrows from the stages that gate the
+/// producer.
 pub(super) fn write(drawing: &Drawing<'_>, mut writer: impl Writer) -> String {
     let name = drawing.pipeline.map(|it| plain(it.name));
     writer.open(name.as_deref().filter(|name| !name.is_empty()));

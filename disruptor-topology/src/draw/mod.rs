@@ -78,7 +78,7 @@ impl<'a> Drawing<'a> {
         Self { pipeline: Some(Pipeline { name, ring, producers }), ..self }
     }
 
-    /// Leaves out what isn't about the order: access lists, and which stages hold back the producer.
+    /// Omits everything except the order: access lists, and which stages gate the producer.
     #[must_use]
     pub fn order_only(mut self) -> Self {
         for row in &mut self.rows {
@@ -87,9 +87,9 @@ impl<'a> Drawing<'a> {
         self
     }
 
-    /// Draws text for a terminal. Below the title is the shape. Then a line for each stage says what it waits
-    /// on and whether it holds back the producer. The stages are in layers, by the longest path from the
-    /// producer.
+    /// Draws text for a terminal: the title, then the shape, then a line for each stage that says what it
+    /// waits on and whether it gates the producer. The stages are sorted into layers by the longest path from
+    /// the producer.
     ///
     /// The shape is a single line of arrows and groups if these can express the order, and otherwise
     /// [`chains`](Self::chains).

@@ -86,8 +86,8 @@ impl Order {
     /// Returns the order of the members as groups and sequences, or `None` if these can't express it.
     ///
     /// This builds the decomposition tree of Valdes, Tarjan and Lawler ("The Recognition of Series Parallel
-    /// Digraphs", 1982). Parts without any order between them go side by side. Parts that are ordered
-    /// throughout go one after the other. If the members can't be split in either way, they are not
+    /// Digraphs", 1982). Parts without any order between them are composed in parallel. Parts that are
+    /// totally ordered are composed in series. If the members can't be split in either way, they are not
     /// series-parallel.
     fn shape(&self, members: Bits) -> Option<Shape> {
         let mut all = members.iter();

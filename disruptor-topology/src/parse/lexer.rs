@@ -11,7 +11,7 @@ pub(super) enum Kind {
     Close,
     /// `->`
     Arrow,
-    /// A sign that was probably meant as an arrow: `=>`, `-->`, `|>`, `>>`, `-`, `<-`.
+    /// A symbol that was probably meant as an arrow: `=>`, `-->`, `|>`, `>>`, `-`, `<-`.
     WrongArrow,
     /// `+`
     Plus,

@@ -1,4 +1,4 @@
-//! The texts for mistakes in a body. The first range of each is the place to underline.
+//! The messages for errors in a body. The first range of each is the location to underline.
 
 use std::ops::Range;
 
@@ -233,7 +233,7 @@ pub(super) fn bad_count(place: &Range<usize>, worker: &str) -> Finding {
     )
 }
 
-/// `known` is the count that an earlier place has.
+/// `known` is the count given at an earlier occurrence.
 pub(super) fn two_counts(worker: &Spanned<String>, known: usize, count: usize) -> Finding {
     let name = &worker.value;
     error(

@@ -30,8 +30,8 @@ use crate::{
 /// How deeply groups may be nested.
 pub const MAX_DEPTH: usize = 64;
 
-/// How many times a body may name stages. Fewer than 1200 names can express any order of
-/// [`MAX_STAGES`](crate::MAX_STAGES) stages: without arrows that others imply, it has at most 32 × 32 arrows.
+/// The maximum number of stage names in a body. Fewer than 1200 names can express any order of
+/// [`MAX_STAGES`](crate::MAX_STAGES) stages: without redundant arrows, an order has at most 32 × 32 arrows.
 pub const MAX_NAMES: usize = 2048;
 
 /// The number of findings after which the parser stops reading.
@@ -46,10 +46,10 @@ pub struct Spanned<T> {
     pub range: Range<usize>,
 }
 
-/// A chain whose names and counts know their places in the text.
+/// A chain whose names and counts carry their locations in the text.
 pub type Chain = Seq<Spanned<String>, Spanned<usize>>;
 
-/// Parses a body into one tree for each chain, with the place of every name.
+/// Parses a body into one tree for each chain, with the location of every name.
 ///
 /// # Errors
 /// Returns every finding about the text, up to [`MAX_FINDINGS`]. Their concerns are
@@ -60,8 +60,8 @@ pub fn parse_chains(body: &str) -> Result<Vec<Chain>, Vec<Finding>> {
     if findings.is_empty() { Ok(chains) } else { Err(findings) }
 }
 
-/// Parses a body as [`parse_chains`] does, but also returns what it could read of a text with mistakes. After
-/// a mistake it continues as if the likeliest correction had been made.
+/// Parses a body as [`parse_chains`] does, but also returns whatever it could parse from a text with errors.
+/// After an error it continues as if the likeliest correction had been made.
 #[must_use]
 pub fn recover(body: &str) -> (Vec<Chain>, Vec<Finding>) {
     let (chains, mut findings) = parser::parse(body);

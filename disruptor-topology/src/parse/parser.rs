@@ -1,7 +1,7 @@
-//! A recursive-descent parser that collects every mistake.
+//! A recursive-descent parser that collects every error.
 //!
-//! After a mistake the parser continues as if the likeliest correction had been made. It ends on any text,
-//! because every loop takes a token or stops, and the depth of groups is limited.
+//! After an error the parser continues as if the likeliest correction had been made. It terminates on any
+//! input, because every loop consumes a token or stops, and the depth of groups is limited.
 
 use std::ops::Range;
 
@@ -18,7 +18,7 @@ use crate::{
 type NamedStep = Step<Spanned<String>, Spanned<usize>>;
 type NamedUnit = Unit<Spanned<String>, Spanned<usize>>;
 
-/// Returns the chains of a body, and every mistake in it.
+/// Returns the chains of a body, and every error in it.
 pub(super) fn parse(body: &str) -> (Vec<Chain>, Vec<Finding>) {
     let mut parser =
         Parser { body, tokens: tokens(body), at: 0, names: 0, gave_up: false, findings: Vec::new() };
@@ -136,8 +136,8 @@ impl<'a> Parser<'a> {
                 }
                 Some(Kind::Semicolon | Kind::Other | Kind::RightBracket) => {
                     self.stray();
-                    // If a stage follows, the stray token was only too much. Otherwise it takes the place of
-                    // a stage.
+                    // If a stage follows, the stray token is simply extra. Otherwise it stands in for a
+                    // stage.
                     if !matches!(
                         self.peek(),
                         None | Some(
@@ -171,8 +171,8 @@ impl<'a> Parser<'a> {
         Seq { steps }
     }
 
-    /// Reads the sign between two steps. Returns `None` if the sequence ends, and `Some(None)` if the sign is
-    /// missing.
+    /// Reads the separator between two steps. Returns `None` if the sequence ends, and `Some(None)` if the
+    /// separator is missing.
     fn separator(&mut self, depth: usize) -> Option<Option<Token<'a>>> {
         loop {
             let before = self.last();
@@ -312,7 +312,7 @@ impl<'a> Parser<'a> {
         Spanned { value: word.text.to_owned(), range: word.range.clone() }
     }
 
-    /// Reads what follows the `[` of a shard. Reports only the first mistake in it.
+    /// Reads what follows the `[` of a shard. Reports only the first error in it.
     fn shard(&mut self, open: &Range<usize>) -> NamedUnit {
         let known = self.findings.len();
         let worker = match self.take_if(Kind::Name) {

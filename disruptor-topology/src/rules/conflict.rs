@@ -12,11 +12,11 @@ use crate::{
 /// Entries of one stage's access list.
 type Entries<'a> = Table<AccessId, &'a Access>;
 
-/// Entries that conflict, sorted by the field that they conflict about.
+/// Conflicting entries, sorted by the field on which they conflict.
 type Clashes<'a> = Table<Option<&'a str>, Entries<'a>>;
 
-/// Returns the field that two accesses conflict about, or `None` if one of them covers whole events. There is
-/// one finding for each.
+/// Returns the field on which two accesses conflict, or `None` if one of them covers whole events. There is
+/// one finding per field.
 fn subject<'a>(one: &'a Access, other: &'a Access) -> Option<&'a str> {
     match (&one.target, &other.target) {
         (Target::Field(name), Target::Field(_)) => Some(name),
@@ -51,7 +51,7 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
         written.push(format!("`{access}`"));
         concerns.push(Concern::Access(*id));
     }
-    // The second entry is the mistake, so it is underlined first. The others show what it conflicts with.
+    // The second entry is the error, so it is underlined first. The others show what it conflicts with.
     let first = concerns.remove(0);
     concerns.push(first);
     let written = words::and(&written);
@@ -199,7 +199,7 @@ impl<'a> Clash<'a> {
         Finding::error(Code::Conflict, text, help, concerns)
     }
 
-    /// Returns a remedy that changes the accesses, not the order.
+    /// Returns a fix that changes the accesses, not the order.
     fn way_out(&self) -> String {
         let Self { writer, other } = self;
         match (writer.whole(), other.whole()) {
@@ -250,8 +250,8 @@ mod tests {
         between(graph, &plan::concurrent(&reach))
     }
 
-    /// Returns the text, the help and the accesses of the only conflict between two stages that run side by
-    /// side.
+    /// Returns the text, the help and the accesses of the only conflict between two stages that run in
+    /// parallel.
     fn only(one: (&str, &str), other: (&str, &str)) -> (String, String, Vec<usize>) {
         let found = found(&graph(&[one, other], &[]));
         let [finding] = &found[..] else { panic!("{found:#?}") };

@@ -1,4 +1,4 @@
-//! Stages that would wait on themselves, directly or through others.
+//! Stages that would wait on themselves, directly or indirectly.
 
 use crate::{
     bits::{Bits, Relation},
@@ -25,10 +25,11 @@ fn self_loop(name: &str, edge: EdgeId) -> Finding {
     Finding::error(Code::SelfLoop, text, help, vec![Concern::Edge(edge)])
 }
 
-/// Finds cycles. For every edge that closes one it reports the shortest, and it reports each cycle once.
+/// Finds cycles. For every edge that closes a cycle it reports the shortest such cycle, and it reports each
+/// cycle once.
 ///
-/// A depth-first search in the order of ids meets an edge back to a stage on its own path exactly if there is
-/// a cycle (Tarjan, "Depth-First Search and Linear Graph Algorithms", 1972). It does so in every strongly
+/// A depth-first search in id order finds an edge back to a stage on its own path if and only if there is a
+/// cycle (Tarjan, "Depth-First Search and Linear Graph Algorithms", 1972). It finds one in every strongly
 /// connected component. A breadth-first search then finds the shortest path that the edge closes.
 pub(crate) fn cycles(graph: &Graph, direct: &Relation) -> Vec<Finding> {
     let mut seen = Vec::new();
@@ -66,8 +67,8 @@ fn cycle(graph: &Graph, stages: &[usize]) -> Finding {
         spelt += graph.name(to);
         arrows.push((edge(graph, from, to), from, to));
     }
-    let text = format!("these stages wait on each other in a circle: `{spelt}`");
-    // The arrow that was written last is most likely the wrong one, so it is the place to underline.
+    let text = format!("these stages wait on each other in a cycle: `{spelt}`");
+    // The arrow that was written last is most likely the wrong one, so it is the location to underline.
     let mut wrong = 0;
     for at in 1..arrows.len() {
         if arrows[at].0 > arrows[wrong].0 {
@@ -173,7 +174,7 @@ mod tests {
     fn a_cycle_is_spelt_with_its_edges() {
         let found = found("< x -> a -> b -> c -> a > < c -> y >");
         assert_eq!(found.len(), 1);
-        assert_eq!(found[0].text, "these stages wait on each other in a circle: `a -> b -> c -> a`");
+        assert_eq!(found[0].text, "these stages wait on each other in a cycle: `a -> b -> c -> a`");
         assert_eq!(
             found[0].help,
             "remove one of these arrows, for example `c -> a`: every stage would wait for another to go first"

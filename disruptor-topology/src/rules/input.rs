@@ -10,8 +10,8 @@ use crate::{
 };
 
 /// Finds each field that a stage reads although it is not [input](Graph::set_input), and neither the stage
-/// nor one before it writes it. If a stage beside it writes the field, that is a [`Code::Conflict`] and not a
-/// second finding.
+/// nor an upstream stage writes it. If a parallel stage writes the field, that is reported as a
+/// [`Code::Conflict`], without a second finding.
 pub(crate) fn check(graph: &Graph, reach: &Relation) -> Vec<Finding> {
     let Some(input) = graph.input() else { return Vec::new() };
     let mut findings = Vec::new();

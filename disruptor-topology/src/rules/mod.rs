@@ -1,4 +1,4 @@
-//! The rules. Each file has one, with the texts of its findings.
+//! The rules. Each file has one rule, with the messages of its findings.
 
 pub(crate) mod conflict;
 pub(crate) mod cycle;

@@ -1,5 +1,5 @@
-//! The rules for the stages themselves: there must be some, but not too many, each declared once and in a
-//! chain.
+//! The rules for the stages themselves: there must be at least one, but not too many, and each must be
+//! declared once and appear in a chain.
 
 use crate::{
     check::MAX_STAGES,
@@ -7,7 +7,7 @@ use crate::{
     graph::{Graph, StageId},
 };
 
-/// Finds mistakes that concern the stages themselves.
+/// Finds errors that concern the stages themselves.
 pub(crate) fn check(graph: &Graph) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut idle = Vec::new();

@@ -1,14 +1,14 @@
 // Arrow bodies that `disruptor!` and `disruptor_topology::parse` must treat alike. The tests of both include
 // this table.
 //
-// A valid body has its names and arrows here, each once, in the order in which they first appear:
-// `a b | a->b`. A body with mistakes has the place and the text of each.
+// For a valid body, the table has its names and arrows, each once, in the order in which they first appear:
+// `a b | a->b`. For an invalid body, it has the location and message of each error.
 
 /// The expected result of a body.
 enum Body {
     /// The body is valid. The text has its names, its arrows and the numbers of workers.
     Means(&'static str),
-    /// The body has mistakes. Each entry has the underlined text and the message.
+    /// The body has errors. Each entry has the underlined text and the message.
     Refused(&'static [(&'static str, &'static str)]),
 }
 

@@ -1,5 +1,4 @@
-//! Properties of generated topologies. An oracle, which is as simple and slow as possible, has the expected
-//! results.
+//! Properties of generated topologies. A deliberately simple, slow oracle computes the expected results.
 
 mod access;
 mod drawing;

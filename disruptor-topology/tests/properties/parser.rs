@@ -89,7 +89,7 @@ pub(crate) fn tree(repeated: bool) -> impl Strategy<Value = Tree> {
     numbered.prop_filter_map("too many stages", |(tree, stages)| (stages <= MAX_STAGES).then_some(tree))
 }
 
-/// Checks that every place is a part of the text, and that every finding has texts.
+/// Checks that every location is within the text, and that every finding has messages.
 fn check_findings(body: &str, found: &[Finding]) -> Result<(), TestCaseError> {
     prop_assert!(!found.is_empty() && found.len() <= MAX_FINDINGS);
     for finding in found {
@@ -112,9 +112,9 @@ fn almost_a_chain() -> impl Strategy<Value = String> {
     vec(piece.prop_map(|(piece, space)| piece + space), 0..40).prop_map(|pieces| pieces.concat())
 }
 
-/// A typing mistake.
+/// A typo.
 #[derive(Clone, Debug)]
-enum TypingMistake {
+enum Typo {
     Delete,
     Insert(&'static str),
     CutOff,
@@ -122,16 +122,16 @@ enum TypingMistake {
     Again,
 }
 
-fn typing_mistake() -> impl Strategy<Value = TypingMistake> {
+fn typo() -> impl Strategy<Value = Typo> {
     const SIGNS: &[&str] = &[
         "<", ">", "-", "->", "=>", "(", ")", "[", "]", ",", ";", "+", " ", "\n", "s1", "4", "é", "\u{0}",
         "|", "r#",
     ];
     prop_oneof![
-        3 => Just(TypingMistake::Delete),
-        4 => select(SIGNS).prop_map(TypingMistake::Insert),
-        1 => Just(TypingMistake::CutOff),
-        1 => Just(TypingMistake::Again),
+        3 => Just(Typo::Delete),
+        4 => select(SIGNS).prop_map(Typo::Insert),
+        1 => Just(Typo::CutOff),
+        1 => Just(Typo::Again),
     ]
 }
 
@@ -247,17 +247,17 @@ proptest! {
     #[test]
     fn a_chain_with_typing_mistakes_gives_a_graph_or_errors(
         tree in tree(true),
-        mistakes in vec((any::<prop::sample::Index>(), typing_mistake()), 1..5),
+        mistakes in vec((any::<prop::sample::Index>(), typo()), 1..5),
     ) {
         let mut body = format!("< {tree} > < s1 -> [s2; 4] > < s3 + s4 >");
         for (at, mistake) in &mistakes {
             let places: Vec<_> = body.char_indices().map(|(at, _)| at).collect();
             let Some(&place) = places.get(at.index(places.len().max(1))) else { break };
             match mistake {
-                TypingMistake::Delete => drop(body.remove(place)),
-                TypingMistake::Insert(text) => body.insert_str(place, text),
-                TypingMistake::CutOff => body.truncate(place),
-                TypingMistake::Again => {
+                Typo::Delete => drop(body.remove(place)),
+                Typo::Insert(text) => body.insert_str(place, text),
+                Typo::CutOff => body.truncate(place),
+                Typo::Again => {
                     let rest = body[place..].to_owned();
                     body.insert_str(place, &rest);
                 }

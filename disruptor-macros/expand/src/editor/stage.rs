@@ -78,7 +78,7 @@ fn end(tokens: &[TokenTree]) -> usize {
 }
 
 /// Generates an argument: `&field`, `&mut field: Type`, `&*`, `&mut [*]` or `sequence`. The type and the kind
-/// of access come after the field, as the tokens before it must be the same for all.
+/// of access come after the field, because the tokens before the field must be identical for every argument.
 fn argument(written: &[TokenTree]) -> TokenStream {
     let (word, is_mut, taken) = match written {
         [and, TokenTree::Ident(word), taken @ ..] if is_punct(and, '&') && *word == "mut" => {

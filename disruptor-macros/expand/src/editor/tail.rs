@@ -43,8 +43,8 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
             kinds.extend(code("$0,", &[&kind]));
         }
     }
-    // The names that a chain of a named pipeline can contain beside the fields. They are the names as written
-    // in the clauses: the frontend takes a half-typed name for that of another stage.
+    // The names, other than fields, that a chain of a named pipeline can contain. They are taken as written
+    // in the clauses, because the frontend mistakes a half-typed name for another stage's name.
     let (mut names, mut others) = (TokenStream::new(), TokenStream::new());
     for (at, stage) in context.stages.iter().enumerate() {
         let is_function = clauses(context.body).get(&stage.to_string()).is_some()

@@ -1,4 +1,4 @@
-//! Compares the macro with a table of chains that the parser for strings must read in the same way.
+//! Checks the macro against a table of chains that the string parser must interpret in the same way.
 
 use super::{errors, places};
 use disruptor_syntax::Report;

@@ -1,4 +1,4 @@
-//! Checks that a `tests/ui` file shows each error of `disruptor_topology` that a declaration can have.
+//! Checks that every `disruptor_topology` error that a declaration can trigger appears in a `tests/ui` file.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ fn message(code: Code) -> Option<&'static str> {
         Code::TooManyStages => "and at most 64 are supported",
         Code::Unreachable => "is declared but in no chain",
         Code::SelfLoop => "waits on itself",
-        Code::Cycle => "wait on each other in a circle",
+        Code::Cycle => "wait on each other in a cycle",
         Code::SelfConflict => "more than once: `&mut order` and `&order`",
         Code::Conflict => "may run at the same time",
         Code::UnwrittenRead => "and no stage writes it",

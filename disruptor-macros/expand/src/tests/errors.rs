@@ -1,4 +1,4 @@
-//! The errors of declarations, and the code that is left of them.
+//! The errors of declarations, and the code that is still generated for them.
 
 use super::{errors, expand, pretty, reference};
 
@@ -180,7 +180,7 @@ fn a_half_typed_clause_has_one_error() {
     half("a(&x) = f; ri wait: BusySpin;", "`ri` is incomplete", "such as `ring: 1 << 16;`");
     half("a(&x) = |x| *x = x.", operator, "write the missing part after it");
     half("a(&x) = f; third", "`third` is incomplete", "such as `third = handler;`");
-    // The clause before the mistake is read completely.
+    // The clause before the error is parsed completely.
     half("a(&x) = f ring: 64;", "`a` must end with `;`", "put `;` before `ring`");
 }
 
@@ -421,7 +421,7 @@ fn impossible_shards_are_errors() {
 fn circles_and_conflicts_are_errors() {
     rejects(
         "< a -> b -> c -> a >",
-        "these stages wait on each other in a circle: `a -> b -> c -> a`",
+        "these stages wait on each other in a cycle: `a -> b -> c -> a`",
         "c -> a",
     );
     assert!(error("b = f; < a >").contains("`b`"), "a stage that is in no chain is named");

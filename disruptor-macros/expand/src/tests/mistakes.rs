@@ -1,11 +1,11 @@
-//! If a declaration has mistakes, its expansion still contains each of the user's expressions once, with its
+//! If a declaration has errors, its expansion still contains each of the user's expressions once, with its
 //! location, so that rustc checks it.
 
 use proc_macro2::{TokenStream, TokenTree};
 
 use super::{errors, expand, pretty};
 
-/// Declarations with mistakes. The expansion must contain each marker: `m` with a number.
+/// Declarations with errors. The expansion must contain each marker: `m` with a number.
 const BROKEN: &[&str] = &[
     // Settings and options.
     "event: Trade = m1(); rign: m2; wait: m3; a { core: m4, btach: m5 } = m6; < a >",

@@ -41,7 +41,7 @@ fn pretty_items(declaration: &str) -> String {
     prettyplease::unparse(&syn::parse2(items).expect("an expansion is Rust"))
 }
 
-/// Returns the texts of the errors in an expansion.
+/// Returns the error messages in an expansion.
 fn errors(declaration: &str) -> Vec<String> {
     found(declaration).into_iter().map(|(_, text)| text).collect()
 }
@@ -57,7 +57,7 @@ fn found(declaration: &str) -> Vec<(Range<usize>, String)> {
     found
 }
 
-/// Collects each `compile_error! { "…" }`, also those in groups.
+/// Collects each `compile_error! { "…" }`, including those in groups.
 fn collect(tokens: TokenStream, found: &mut Vec<(Range<usize>, String)>) {
     let mut error = None;
     for token in tokens {

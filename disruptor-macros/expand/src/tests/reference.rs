@@ -134,7 +134,7 @@ fn examples_that_must_not_compile_cause_the_error_they_show() {
     assert!(examples > 0, "no page has an example that must not compile");
 }
 
-/// Returns the contents of each `disruptor! { … }`, also those in groups.
+/// Returns the contents of each `disruptor! { … }`, including those in groups.
 fn declarations(tokens: &[TokenTree]) -> Vec<String> {
     let mut found = vec![];
     for (at, token) in tokens.iter().enumerate() {

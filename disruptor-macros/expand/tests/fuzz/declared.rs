@@ -106,9 +106,9 @@ const HANDLERS: &[&str] = &[
     "= if quick { a } else { b }",
 ];
 
-/// Generates up to `most` of these, joined by `between`.
-fn some(of: &'static [&'static str], most: usize, between: &'static str) -> impl Strategy<Value = String> {
-    vec(select(of), 0..=most).prop_map(move |parts| parts.join(between))
+/// Generates up to `max` of these, joined by `between`.
+fn some(of: &'static [&'static str], max: usize, between: &'static str) -> impl Strategy<Value = String> {
+    vec(select(of), 0..=max).prop_map(move |parts| parts.join(between))
 }
 
 fn stage() -> impl Strategy<Value = String> {

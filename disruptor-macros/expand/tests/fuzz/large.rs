@@ -32,7 +32,7 @@ fn parse(text: &str) -> TokenStream {
     text.parse().expect("tokens")
 }
 
-/// Puts `inside` into this many groups. It builds them directly, because a tokenizer may limit the depth.
+/// Wraps `inside` in `depth` nested groups. It builds them directly, because a tokenizer may limit the depth.
 fn nested(delimiter: Delimiter, depth: usize, inside: &str) -> TokenStream {
     let mut tokens = parse(inside);
     for _ in 0..depth {
@@ -78,7 +78,8 @@ fn deep_nesting_does_not_overflow_the_stack() {
             for (depth, inside) in [(30, "x"), (300, "*"), (40_000, "x"), (40_000, "before(x)"), (40_000, "")]
             {
                 let what = format!("{before} {delimiter:?} x {depth} of {inside:?} {after}");
-                // Replaces the name `here` by the groups, since a text this deep may not parse.
+                // Replaces the name `here` with the groups, because source text nested this deep may not
+                // parse.
                 let tokens = move || {
                     let text = format!("{before} here {after}");
                     let deep = nested(delimiter, depth, inside);

@@ -10,8 +10,8 @@ use disruptor_frontend::read;
 use proc_macro2::{TokenStream, TokenTree};
 use proptest::test_runner::Config;
 
-/// Returns a configuration with this number of cases, or that in `PROPTEST_CASES`. Failing inputs belong in
-/// `regressions`.
+/// Returns a configuration with this number of cases, or the number in `PROPTEST_CASES`. Failing inputs
+/// belong in `regressions`.
 fn config(cases: u32) -> Config {
     let from_environment = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
     Config {
@@ -22,8 +22,8 @@ fn config(cases: u32) -> Config {
     }
 }
 
-/// Expands these tokens and checks that the expansion contains every error. Returns whether there is none,
-/// and the expansion.
+/// Expands these tokens and checks that the expansion contains every error. Returns whether the declaration
+/// is free of errors, and the expansion.
 fn expand(tokens: &TokenStream) -> (bool, TokenStream) {
     let declaration = read(tokens.clone());
     let errors = declaration.report.errors().count();

@@ -4,8 +4,8 @@ use disruptor_syntax::{Arg, Body, Report, StageClause};
 use disruptor_topology::{Access, Mode, Seq, Step, Target, Unit};
 use proc_macro2::{Ident, TokenStream};
 
-/// Adds the stage `clear(&mut *) = …;` after all others. It runs on the thread of the last stage if there is
-/// only one, which is neither a shard nor polled.
+/// Adds the stage `clear(&mut *) = …;` after all others. If there is exactly one last stage, and it is
+/// neither a shard nor polled, `clear` runs on its thread.
 pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     let Some((name, handler)) = body.settings.clear.take() else { return };
     let (last, taken) = (last(body), is_taken(body, &name));
@@ -14,7 +14,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
         report.error(name.span(), text, "give that stage another name");
     }
     if taken || (last.is_empty() && body.unordered_stages.is_empty()) {
-        // Chains that form a circle have no last stage, which is reported elsewhere.
+        // Chains that form a cycle have no last stage, which is reported elsewhere.
         body.unused_exprs.push(handler);
         return;
     }

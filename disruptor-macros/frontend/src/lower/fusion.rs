@@ -7,7 +7,7 @@ use super::{Lowered, clauses};
 use crate::parse::not_fused;
 
 /// A fused stage can wait only on the stage before it, because its thread can't wait in two places. Only the
-/// first stage of a thread can have the options of the thread.
+/// first stage on a thread can have thread options.
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let clauses = clauses(body);
     let name = |id| lowered.graph.name(id);

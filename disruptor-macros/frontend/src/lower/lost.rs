@@ -1,6 +1,6 @@
-//! Finds `move` closures that add to a number which nothing reads afterwards: `move |price| total += price`
-//! counts in a copy of `total`. rustc warns about `total += *price`, but not about a reference after the
-//! `+=`.
+//! Finds `move` closures that add to a number that is never read: `move |price| total += price` accumulates
+//! into a copy of `total`. rustc warns about `total += *price`, but not when the right-hand side is a
+//! reference.
 
 use disruptor_syntax::{Body, Closure, Location, Report, StageClause, is_punct, normalize_spacing};
 use proc_macro2::{Ident, Spacing, TokenTree};
@@ -36,7 +36,7 @@ fn lost_total(closure: &Closure, clause: &StageClause) -> Option<Ident> {
         }
     }
     let total = added_to(&closure.body, &references)?;
-    // Compares texts, because a format string may name the variable, too.
+    // Compares source text, because a format string may also name the variable.
     let body: proc_macro2::TokenStream = closure.body.iter().cloned().collect();
     let name = total.to_string();
     let is_static = !name.contains(char::is_lowercase);

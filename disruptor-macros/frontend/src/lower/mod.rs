@@ -1,5 +1,5 @@
-//! Turns the declaration's tree into a topology, and reports the topology's findings at their places in the
-//! tree.
+//! Turns the declaration's tree into a topology, and reports the topology's findings at their locations in
+//! the source.
 
 mod arity;
 mod clear;
@@ -32,11 +32,11 @@ pub(crate) struct Lowered {
     graph: Graph,
     /// The name of each stage, by its id.
     stages: Vec<Ident>,
-    /// For each arrow, the place of the stage that it points to.
+    /// For each arrow, the location of the stage that it points to.
     edges: Vec<Span>,
-    /// The place of each access.
+    /// The location of each access.
     accesses: Vec<Location>,
-    /// Pairs of fused stages, `a + b`, and the place of the second.
+    /// Pairs of fused stages, `a + b`, and the location of the second.
     fused: Vec<(StageId, StageId, Span)>,
     /// The fields of the setting `input`.
     input: Vec<TokenTree>,
@@ -88,7 +88,7 @@ pub(crate) fn lower(body: &Body) -> Lowered {
         lowered.graph.set_input(field_names(input));
     }
     let clauses = clauses(body);
-    // A stage that is in no chain gets that error alone, and none about its accesses.
+    // A stage that is in no chain gets only that error, and none about its accesses.
     for id in lowered.graph.stages().take(placed) {
         lowered.accesses(id, clauses.get(&lowered.stages[id.index()].to_string()));
     }
@@ -112,9 +112,9 @@ pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> 
     let plan = match disruptor_topology::check(&lowered.graph) {
         Ok(plan) => plan,
         Err(findings) => {
-            let mut told = vec![];
+            let mut reported = vec![];
             for finding in &findings {
-                if !lowered.follows(finding, clauses(body), &mut told) {
+                if !lowered.follows(finding, clauses(body), &mut reported) {
                     lowered.report(finding, report);
                 }
             }
@@ -142,7 +142,7 @@ fn indices(stages: &[StageId]) -> Vec<usize> {
 }
 
 /// Marks a shared event or field only at the first stage that shares it. The expansion requires its type to
-/// be `Sync` there, and once is enough.
+/// be `Sync` there, and one check is enough.
 fn ask_once(stages: &mut [PlannedStage]) {
     let (mut event, mut fields) = (false, Vec::new());
     for stage in stages {
@@ -243,10 +243,10 @@ impl Lowered {
         }
     }
 
-    /// Returns true for a finding that only repeats an error: a stage whose clause has an error is in no
-    /// chain, or a stage without a clause has a second conflict. Such a stage may be a half-typed name.
-    /// `told` has those that were reported.
-    fn follows(&self, finding: &Finding, clauses: Clauses<'_>, told: &mut Vec<StageId>) -> bool {
+    /// Returns true for a finding that only follows from an earlier error: a stage whose clause has an error
+    /// is in no chain, or a stage without a clause has a second conflict. Such a stage may be a half-typed
+    /// name. `reported` holds the stages that were already reported.
+    fn follows(&self, finding: &Finding, clauses: Clauses<'_>, reported: &mut Vec<StageId>) -> bool {
         for concern in &finding.concerns {
             match concern {
                 Concern::Stage(id) if finding.code == Code::Unreachable => {
@@ -258,10 +258,10 @@ impl Lowered {
                     if clauses.get(self.graph.name(stage)).is_some() {
                         continue;
                     }
-                    if told.contains(&stage) {
+                    if reported.contains(&stage) {
                         return true;
                     }
-                    told.push(stage);
+                    reported.push(stage);
                 }
                 _ => {}
             }
@@ -269,7 +269,7 @@ impl Lowered {
         false
     }
 
-    /// Reports a finding at its first place, and a conflict at both of its places.
+    /// Reports a finding at its first location, and a conflict at both of its locations.
     fn report(&self, finding: &Finding, report: &mut Report) {
         if let Some((place, help)) = self.misspelt_input(finding) {
             report.error(place, &finding.text, help);
@@ -313,9 +313,9 @@ impl Lowered {
         Some((self.input[at].span().into(), help))
     }
 
-    /// Returns the first stage on the thread of this one.
+    /// Returns the first stage on this stage's thread.
     fn first_on_thread(&self, mut stage: StageId) -> StageId {
-        // The number of steps is limited, because stages may be fused in a circle.
+        // The number of steps is limited, because fused stages may form a cycle.
         for _ in 0..self.fused.len() {
             if let Some((first, ..)) = self.fused.iter().find(|(_, second, _)| *second == stage) {
                 stage = *first;

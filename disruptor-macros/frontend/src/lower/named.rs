@@ -1,5 +1,5 @@
-//! Checks that a named pipeline can name its types: those of fields, and those of the waits that are part of
-//! its producer or a poller.
+//! Checks that a named pipeline can name its types: the types of fields, and of the wait strategies that are
+//! part of its producer or a poller.
 
 use disruptor_syntax::{Arg, Body, Expr, Report, StageClause};
 use disruptor_topology::{Plan, StageId};

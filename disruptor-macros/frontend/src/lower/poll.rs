@@ -1,4 +1,4 @@
-//! Checks polled stages, which run on a thread of the caller.
+//! Checks polled stages, which run on the caller's thread.
 
 use disruptor_syntax::{Arg, Body, Report, StageClause, Subject, WrittenOption};
 use disruptor_topology::{Access, Mode, Target};

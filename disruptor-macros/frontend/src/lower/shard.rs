@@ -9,7 +9,7 @@ use proc_macro2::{Ident, Span, TokenStream};
 pub(crate) struct Shards(Vec<(String, Workers)>);
 
 impl Shards {
-    /// Collects the shards of a declaration. If a shard occurs several times, the first counts.
+    /// Collects the shards of a declaration. If a shard occurs several times, the first occurrence wins.
     pub(super) fn of(body: &Body) -> Self {
         let mut shards = Self::default();
         mentions(body, &mut |worker, count| {
@@ -97,7 +97,7 @@ pub(super) fn check(body: &Body, shards: &Shards, report: &mut Report) {
     }
 }
 
-/// Finds what a shard can't do. Returns the place, the text and the help of each error.
+/// Finds features that a shard doesn't support. Returns the location, message and help of each error.
 fn faults(clause: &StageClause, workers: &Workers) -> Vec<(Location, String, String)> {
     let (name, mut faults) = (&clause.name, vec![]);
     for arg in clause.args().iter() {
@@ -124,7 +124,7 @@ fn faults(clause: &StageClause, workers: &Workers) -> Vec<(Location, String, Str
     faults
 }
 
-/// Finds a key that the workers write. Returns the place, the text and the help of the error.
+/// Finds a key that the workers write. Returns the location, message and help of the error.
 fn clash(clause: &StageClause) -> Option<(Span, String, String)> {
     let (name, key) = (&clause.name, clause.options.shard.as_ref()?);
     let written = |is: &dyn Fn(&Access) -> bool| {

@@ -1,5 +1,5 @@
-//! Decides which stages share a thread: the fused ones, `a + b`, and with `threads: 2` as many others as
-//! necessary.
+//! Decides which stages share a thread: fused stages (`a + b`), plus as many others as a limit such as
+//! `threads: 2` requires.
 
 use disruptor_syntax::{Body, Expr, Report};
 use disruptor_topology::{Fusing, Plan, StageId, fuse};

@@ -6,7 +6,8 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use super::{Lowered, clauses};
 
-/// Only a wait with a time limit calls `timeout`. It is the wait of the first stage on the thread.
+/// Only a wait strategy with a time limit calls `timeout`. The strategy that matters is that of the first
+/// stage on the thread.
 pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
         // `poll` reports the `timeout` of a polled stage.
@@ -31,7 +32,8 @@ pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     }
 }
 
-/// Returns true for a wait of the runtime that has no time limit. It is unknown whether other waits have one.
+/// Returns true for a built-in wait strategy that has no time limit. The macro can't tell whether a custom
+/// strategy has one.
 fn never_times_out(wait: TokenStream) -> bool {
     let mut tokens = wait.into_iter();
     let Some(TokenTree::Ident(name)) = tokens.next() else { return false };

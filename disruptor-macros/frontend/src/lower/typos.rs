@@ -5,9 +5,9 @@ use proc_macro2::Ident;
 
 use disruptor_syntax::settings::{self, SETTINGS};
 
-/// Matches each stage that is in no chain with a similar name in a chain that has no clause. Reports them
-/// once, and renames the stage. The name in the chain may be correct, because it can be a handler in scope,
-/// but the stage is wrong in any case.
+/// Matches each stage that is in no chain with a similar name that is in a chain but has no clause. Reports
+/// each pair once, and renames the stage. The name in the chain may be correct, because it can be a handler
+/// in scope, but the stage is wrong in any case.
 pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
     let mut placed: Vec<Ident> = vec![];
     for chain in &body.chains {
@@ -42,7 +42,7 @@ pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
     }
 }
 
-/// Returns the position of the closest name, or of a name that the written one begins with.
+/// Returns the position of the closest name, or of a name that is a prefix of the written one.
 fn closest(written: &str, names: &[&Ident]) -> Option<usize> {
     let mut texts = vec![];
     for name in names {
@@ -54,7 +54,7 @@ fn closest(written: &str, names: &[&Ident]) -> Option<usize> {
     texts.iter().position(|text| *text == closest)
 }
 
-/// Reads `ring = 64;`, which has the form of a stage, as a setting.
+/// Parses `ring = 64;`, which has the syntax of a stage, as a setting.
 fn as_settings(body: &mut Body, placed: &[Ident], report: &mut Report) {
     let is_setting = |name: &Ident| settings::find(SETTINGS, &name.to_string()).is_some();
     for clause in std::mem::take(&mut body.stages) {

@@ -1,5 +1,5 @@
-//! Finds closures that change what their stage only reads. rustc reports them, too, but it can't mention the
-//! list.
+//! Finds closures that modify something that their stage only reads. rustc also reports them, but its error
+//! can't mention the argument list.
 
 use disruptor_syntax::{
     Arg, Body, Closure, Location, Report, StageClause, field_name, is_mut_reference, is_punct,
@@ -33,7 +33,7 @@ pub(super) fn check(body: &mut Body, report: &mut Report) {
                     format!("the closure of `{}` takes `{takes}`, but its list is `{listed}`", clause.name);
                 let help = format!("use the order of the list: `|{listed}|`");
                 report.error(clause.handler().parameter_list().unwrap_or(place), text, help);
-                // Other errors of this closure would only follow from its order.
+                // Any other error in this closure would only follow from the order of its parameters.
                 clause.has_error = true;
                 break;
             }

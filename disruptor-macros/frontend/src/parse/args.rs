@@ -1,4 +1,4 @@
-//! Reads argument lists. They say what a stage accesses and how its handler is called.
+//! Parses argument lists, which declare what a stage accesses and how its handler is called.
 
 use disruptor_syntax::{Arg, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest};
 use disruptor_topology::{Access, Mode, Target};
@@ -99,7 +99,7 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
     }
 }
 
-/// Returns true if the angle brackets match, so that the tokens are no more than a type.
+/// Returns true if the angle brackets are balanced, so that the tokens are just one type.
 fn is_whole(kind: &[TokenTree]) -> bool {
     let mut depth = 0_i32;
     for (at, token) in kind.iter().enumerate() {
@@ -205,7 +205,7 @@ fn next_argument(next: &TokenTree, report: &mut Report) -> Option<Arg> {
     None
 }
 
-/// Reports any other access to the event in a list with the batch.
+/// Reports any other access to the event in a list that takes the batch.
 fn alone(args: &[Arg], report: &mut Report) -> bool {
     let is_batch = |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
     let Some(batch) = args.iter().position(is_batch) else { return true };

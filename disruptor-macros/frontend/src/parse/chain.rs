@@ -1,7 +1,7 @@
 //! Reads chains: `< a -> (b, c -> d) -> e >`.
 //!
 //! `disruptor_topology` parses them as text, so that a chain in a string has the same meaning and the same
-//! errors. This module turns the tokens into text, and places in the text back into tokens.
+//! errors. This module turns the tokens into text, and maps positions in the text back to tokens.
 
 use std::ops::Range;
 
@@ -162,8 +162,9 @@ impl Text {
         self.piece(close, group.span_close().into(), &[]);
     }
 
-    /// Adds the number of workers. It can be any expression here but only a number in a string, so the text
-    /// gets a 1 for it. The tokens after a second `;` are added, too, for the same error as in a string.
+    /// Adds the number of workers. The macro allows any expression there, but the string syntax allows only a
+    /// number, so the text gets a 1 as a placeholder. The tokens after a second `;` are also added, to
+    /// produce the same error as in a string.
     fn count(&mut self, tokens: &[TokenTree]) {
         let end = position(tokens, &|token| is_punct(token, ';')).unwrap_or(tokens.len());
         let (count, behind) = tokens.split_at(end);
@@ -239,7 +240,7 @@ fn fused_shard(chain: &Chain, report: &mut Report) -> bool {
     found
 }
 
-/// Returns the text and the help of the error about a fused shard.
+/// Returns the message and help of the error about a fused shard.
 pub(crate) fn not_fused(shard: &Ident) -> (String, String) {
     (
         format!("`{shard}` runs on several threads and can't be fused with another stage"),

@@ -24,8 +24,8 @@ pub(super) fn written_names(tokens: &[TokenTree]) -> Vec<String> {
 
 /// Reads a clause, without its `;`, into the body. `written_names` has the names of all settings in the body.
 pub(super) fn parse(tokens: &[TokenTree], written_names: &[String], body: &mut Body, report: &mut Report) {
-    // A clause without its `;` contains the clauses after it. The last one is read first. There may be
-    // thousands, so this is a loop and not a recursion.
+    // A clause that lacks its `;` contains the clauses after it. The last clause is parsed first. There may
+    // be thousands, so this uses a loop instead of recursion.
     let (mut clauses, mut rest) = (vec![], tokens);
     while let Some((end, next)) = next::clause(rest, report) {
         clauses.push(&rest[..end]);
@@ -141,8 +141,8 @@ pub(crate) fn setting(
     once(place, value, name, &mut body.unused_exprs, report);
 }
 
-/// Returns the row of a name. For an unknown name, reports an error and returns the row of the closest name
-/// that isn't written elsewhere.
+/// Returns the table row for a name. For an unknown name, reports an error and returns the row of the closest
+/// name that isn't used elsewhere.
 pub(super) fn known(
     table: &'static [Row],
     what: &str,
@@ -200,7 +200,7 @@ pub(super) fn is_operator(token: &TokenTree) -> bool {
     matches!(token, TokenTree::Punct(punct) if "+-*/%^&|=!<.:".contains(punct.as_char()))
 }
 
-/// Stores a value, or reports that there is one already.
+/// Stores a value, or reports a duplicate.
 pub(super) fn once(
     place: &mut Option<Expr>,
     value: Option<Expr>,
@@ -338,7 +338,8 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, report: &mut Rep
     }
 }
 
-/// Reports what can't follow the name, list and options of a stage. Returns the handler if it can be found.
+/// Reports tokens that can't follow the name, list and options of a stage. Returns the handler if it can be
+/// found.
 fn misplaced(name: &Ident, rest: &[TokenTree], report: &mut Report) -> Option<Expr> {
     let shape = "write a stage as `name(&field, &mut field) { option: value } = handler;`, where only the \
                  name is required";

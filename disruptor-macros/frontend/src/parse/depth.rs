@@ -2,7 +2,7 @@
 
 use proc_macro2::{Span, TokenStream, TokenTree};
 
-/// The greatest depth of nested brackets in a declaration, including the user's expressions.
+/// The maximum nesting depth of brackets in a declaration, including the user's expressions.
 pub(super) const MAX_NESTING: usize = 256;
 
 /// Returns the first bracket that is nested too deep. This function doesn't recurse.

@@ -37,8 +37,8 @@ pub(super) fn parse(value: &Expr, report: &mut Report) -> Option<EventSetting> {
     Some(EventSetting { kind: kind?, value: Some(value.clone()) })
 }
 
-/// Removes the group without delimiters in which a macro passes on `$event:ty`. A pattern can't begin with
-/// it.
+/// Removes the invisible group in which a macro forwards `$event:ty`. A pattern can't begin with such a
+/// group.
 fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
     while let [TokenTree::Group(group)] = &tokens[..]
         && group.delimiter() == Delimiter::None
@@ -48,8 +48,8 @@ fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
     tokens
 }
 
-/// Returns the type of tokens that must be a value: an empty slice if they don't show it. Returns `None` for
-/// tokens that can be a type.
+/// If the tokens must be a value, returns the value's type, or an empty slice if the tokens don't reveal it.
+/// Returns `None` for tokens that can be a type.
 fn type_of_value(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
     // The types of functions end with parentheses, too.
     let names_function = |token: &TokenTree| match token {

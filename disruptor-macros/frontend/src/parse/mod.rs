@@ -20,7 +20,7 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 pub(crate) use chain::not_fused;
 pub(crate) use clause::setting;
 
-/// Reads a whole declaration. Reports what it can't read and leaves it out.
+/// Parses a whole declaration. Reports and omits anything that it can't parse.
 pub fn parse(input: TokenStream, report: &mut Report) -> Body {
     let mut body = Body::default();
     if let Some(deep) = depth::too_deep(&input) {
@@ -72,11 +72,11 @@ pub fn parse(input: TokenStream, report: &mut Report) -> Body {
 #[must_use]
 pub fn is_named(input: &TokenStream) -> bool {
     let is_struct = |token| matches!(token, TokenTree::Ident(word) if word == "struct");
-    // Few declarations contain the word, so few are read twice.
+    // Few declarations contain the word `struct`, so few are parsed twice.
     input.clone().into_iter().any(is_struct) && parse(input.clone(), &mut Report::default()).named.is_some()
 }
 
-/// Returns the clauses, each without its `;`, and the chains of a declaration, in the order of writing.
+/// Returns the clauses, each without its `;`, and the chains of a declaration, in source order.
 pub fn clauses(input: TokenStream) -> Vec<Vec<TokenTree>> {
     let (mut clauses, mut ignored) = (vec![], Report::default());
     if depth::too_deep(&input).is_some() {
@@ -133,7 +133,7 @@ impl Tokens {
             }
             let next_chain = is_punct(token, '<') && !self.is_wrong_arrow(from);
             let next = next_chain || self.at > from && self.is_clause();
-            if next || is_punct(token, ';') && !self.goes_on() {
+            if next || is_punct(token, ';') && !self.chain_continues() {
                 break;
             }
             self.at += 1;
@@ -144,7 +144,7 @@ impl Tokens {
         Cut { open, inside, close: None }
     }
 
-    /// Returns true at the name of a clause. It ends a chain without its `>`.
+    /// Returns true at the name of a clause, which terminates a chain that lacks its `>`.
     fn is_clause(&self) -> bool {
         let names = |token: &TokenTree| matches!(token, TokenTree::Ident(_) | TokenTree::Group(_));
         if !matches!(self.all[self.at], TokenTree::Ident(_)) || !names(&self.all[self.at - 1]) {
@@ -157,7 +157,7 @@ impl Tokens {
         lone('=') || lone(':') && behind == 0 || lone(';') && behind > 0
     }
 
-    /// Returns true at the `>` of an arrow, even of a wrong one.
+    /// Returns true at the `>` of an arrow, even a malformed one.
     fn is_half_an_arrow(&self, from: usize) -> bool {
         let (before, after) = (&self.all[self.at - 1], &self.all[self.at + 1..]);
         let doubled =
@@ -171,7 +171,7 @@ impl Tokens {
     }
 
     /// Returns true at a `;` inside of a chain: the rest of the chain follows.
-    fn goes_on(&self) -> bool {
+    fn chain_continues(&self) -> bool {
         let rest = &self.all[self.at + 1..];
         let end = find(0..rest.len(), &|at| {
             let arrow = is_punct(&rest[at], '>') && at > 0 && is_joint(&rest[at - 1], "-");

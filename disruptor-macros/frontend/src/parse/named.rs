@@ -69,7 +69,7 @@ fn visibility(tokens: &[TokenTree]) -> (TokenStream, &[TokenTree]) {
             2
         }
         [TokenTree::Ident(word), ..] if *word == "pub" => 1,
-        // A macro passes on `$vis` as such a group.
+        // A macro forwards `$vis` as an invisible group.
         [TokenTree::Group(passed), ..] if passed.delimiter() == Delimiter::None => 1,
         _ => 0,
     };

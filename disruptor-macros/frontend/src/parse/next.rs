@@ -1,4 +1,4 @@
-//! Finds the next clause inside of one that ends with a `,` or without a `;`.
+//! Finds where the next clause begins when a clause ends with a `,` or lacks its `;`.
 
 use disruptor_syntax::settings::{self, SETTINGS};
 use disruptor_syntax::{Report, find, is_joint, is_punct, is_type, position};
@@ -66,8 +66,8 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     Some((next, next))
 }
 
-/// Returns the first match that isn't among the parameters of a closure, and where these end if they come
-/// before it. The search stops at the match, because thousands of clauses may follow.
+/// Returns the first match that isn't among the parameters of a closure, and the end of those parameters if
+/// they precede the match. The search stops at the match, because thousands of clauses may follow.
 fn first(clause: &[TokenTree], from: usize, is: &dyn Fn(usize) -> bool) -> (Option<usize>, Option<usize>) {
     let is_bar = |at: usize| is_punct(&clause[at], '|');
     let found = find(from..clause.len(), &|at| is_bar(at) || is(at));

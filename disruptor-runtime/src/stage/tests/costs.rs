@@ -1,4 +1,4 @@
-//! Counts what a stage's loop reads from the memory while events flow.
+//! Counts what a stage's loop reads from the memory while the pipeline runs.
 
 use crate::Sequence;
 use crate::barrier::{After, Barrier, Head, Visit, Workers};
@@ -96,8 +96,8 @@ pub(super) fn handled(memory: &Counted, word: usize, wait: impl Wait, barrier: i
     count
 }
 
-/// LMAX, badbatch: stages after other stages search again, slot by slot, for what several producers have
-/// published.
+/// A defect of LMAX and badbatch: downstream stages repeat the slot-by-slot search for what several producers
+/// have published.
 ///
 /// With the defect, the stages after the first read the producers' words.
 #[test]
@@ -117,7 +117,7 @@ fn only_first_stages_read_what_several_producers_have_published() {
     assert_eq!(memory.counts().0, heads, "and no other stage has");
 }
 
-/// badbatch: six loads of flags per batch, while there are events.
+/// A defect of badbatch: six loads of flags per batch, while there are events.
 ///
 /// With the defect, the loop reads the pipeline's state with each batch. (A batch that leaves known events
 /// reads it once, as a halt must be seen before the rest is handled.)

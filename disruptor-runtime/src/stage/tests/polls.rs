@@ -39,7 +39,7 @@ impl Wait for Answers {
     }
 }
 
-/// Returns how often a wait with this answer was called before the last of `full_polls` full polls.
+/// Returns how often a wait strategy with this result was called before the last of `full_polls` full polls.
 fn calls(full_polls: usize, answer: Idle) -> u64 {
     let memory = Counted::new();
     assert_eq!(handled(&memory, 0, Answers(answer), Unseen { full_polls }), 1);
