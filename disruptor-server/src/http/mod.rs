@@ -97,7 +97,7 @@ macro_rules! routes {
 }
 
 routes! {
-    post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish,
+    post "/api/v1/disruptor/{pipeline}/events" => publish::publish,
     get "/api/v1/disruptor/{pipeline}/events" => read::read,
     post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch,
     post "/api/v1/events/batch" => publish::publish_to_several,
