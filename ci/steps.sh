@@ -19,7 +19,7 @@ step_lint() {
   shellcheck --external-sources "${scripts[@]}"
   ruff check --no-cache ci
   ruff format --no-cache --check ci
-  mypy --strict --cache-dir "${target:?}/mypy" ci/passes.py ci/promises
+  mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises
   python3 -m unittest discover --start-directory ci/promises
 }
 

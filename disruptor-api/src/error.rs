@@ -105,6 +105,7 @@ impl Code {
     #[must_use]
     pub fn of_status(status: u16) -> Self {
         match status {
+            307 => Self::NotLeader,
             401 => Self::Unauthorized,
             403 | 421 => Self::Forbidden,
             404 => Self::NotFound,

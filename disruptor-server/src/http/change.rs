@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -10,7 +9,7 @@ use disruptor_api::{Definition, PipelineDetails, Problem};
 
 use super::manage::{blocking, details, read_definition};
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Shared, find};
+use super::{Path, Payload, Shared, find};
 
 /// The longest time for which a request waits for the present events of stages.
 const STOP: Duration = Duration::from_secs(5);
@@ -41,7 +40,7 @@ const STOP: Duration = Duration::from_secs(5);
 pub(super) async fn change(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-    body: Bytes,
+    Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
     find(&app, &pipeline)?;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -15,7 +14,7 @@ use disruptor_cluster::replication::Role;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Shared};
+use super::{Path, Payload, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -188,7 +187,7 @@ async fn steer(
         OtherResponses,
     ),
 )]
-pub(super) async fn join(State(app): State<Shared>, body: Bytes) -> Result<Response, Failure> {
+pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let seed: Seed = serde_json::from_slice(&body).map_err(|error| {
         Failure::bad_request(error.to_string()).help("send {\"seed\": \"10.0.0.2:7946\"}")

@@ -14,7 +14,7 @@ use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
-use super::{Count, Path, Query, Shared, find, find_led, wait_for_notes};
+use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::letters::{Known, Settlement, dead_letters};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
@@ -173,7 +173,7 @@ fn unreadable(error: std::io::Error) -> Failure {
 pub(super) async fn resend(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
-    body: Bytes,
+    Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
     let publish = move || {

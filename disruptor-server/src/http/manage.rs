@@ -13,7 +13,7 @@ use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Query, Shared, find, find_led, wait_for_notes};
+use super::{Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Hosted, Refusal};
 
@@ -91,7 +91,7 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
         OtherResponses,
     ),
 )]
-pub(super) async fn create(State(app): State<Shared>, body: Bytes) -> Result<Response, Failure> {
+pub(super) async fn create(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
     let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
     let definition = read_definition(&body, &app.pipelines.kinds()).map_err(refused)?;
     let created = blocking(move || app.pipelines.create(definition)).await??;
@@ -293,7 +293,7 @@ pub(super) async fn topology(
         OtherResponses,
     ),
 )]
-pub(super) async fn validate(State(app): State<Shared>, body: Bytes) -> Result<Response, Failure> {
+pub(super) async fn validate(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
     if body.is_empty() {
         return Err(
             Failure::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")

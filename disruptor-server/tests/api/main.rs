@@ -4,6 +4,7 @@
 mod client;
 
 mod agents;
+mod codes;
 mod http;
 mod page;
 mod runtime;

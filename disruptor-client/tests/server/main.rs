@@ -1,5 +1,8 @@
 //! The client against real servers, also those that restart, lose answers, redirect, or want a token.
 
+mod released;
+mod routes;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
