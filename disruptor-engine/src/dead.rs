@@ -77,9 +77,10 @@ impl Consumer {
     /// As [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
-        DeadLetters::of(&self.core)?.add(&named.name, sequence, &reason, stored)?;
+        let letters = DeadLetters::of(&self.core)?;
+        self.core.consumers.fence.guard(|| letters.add(&named.name, sequence, &reason, stored))?;
         files::point("dead.added");
-        lock(&named.exceptions).add(sequence, Outcome::Dead(reason))
+        named.add_exception(sequence, Outcome::Dead(reason))
     }
 }
 
@@ -92,7 +93,7 @@ impl DeadLetters {
         }
         // There are few dead letters, and they are rarely read.
         let options = Options::new().ring(64).segment_size(16 << 20).window(1 << 20).max_event(4 << 20);
-        let stream = options.open(core.directory.join(DIRECTORY))?;
+        let stream = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)))?;
         *open = Some(stream.clone());
         Ok(Self { stream })
     }

@@ -56,6 +56,9 @@ pub enum Error {
         /// The name.
         name: String,
     },
+    /// The stream is closed, and another one may use its directory.
+    #[error("the stream is closed, and its directory may have another owner: open it again to write")]
+    Fenced,
     /// The agents of an engine don't fit together.
     #[error("agent `{agent}` can't start: {problem}")]
     Agent {

@@ -164,8 +164,11 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
         opened => opened.map_err(Error::io("open", path))?,
     };
     let mut bytes = [0; 8];
-    file.read_exact_at(&mut bytes, 4).map_err(Error::io("read", path))?;
-    Ok(Some(Sequence::from_le_bytes(bytes)))
+    match file.read_exact_at(&mut bytes, 4) {
+        // The damage concerns only whoever reads the contents.
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
+        read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
+    }
 }
 
 /// Returns all bytes of an open file.

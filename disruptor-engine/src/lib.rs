@@ -39,9 +39,8 @@ pub mod supervise;
 mod wait;
 
 pub use agents::{
-    Agent, AgentOptions, AgentState, AgentStatus, Alert, AlertLimits, AlertReason, Context, Control, Engine,
-    EngineBuilder, Latency, MessageType, Metrics, ProcessUsage, Refused, ThreadUsage, TypedPublisher,
-    WhenFull,
+    Agent, AgentOptions, Alert, AlertLimits, AlertReason, Context, Control, Engine, EngineBuilder,
+    MessageType, Metrics, Refused, TypedPublisher, WhenFull,
 };
 pub use consumer::{Consumer, Start, Stopper};
 pub use dead::{DeadLetter, DeadLetters};
@@ -54,4 +53,5 @@ pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, Outcome};
 pub use stream::{Publisher, Receipt, Stream};
+pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;

@@ -83,17 +83,15 @@ impl Builder {
     }
 
     /// Adds a kind of stage that pipelines can name in their flow. `make` runs on the stage's thread, at the
-    /// start and after a panic.
+    /// start and after a panic. See [`Stage`] for stages with state.
     ///
     /// ```
     /// use disruptor_server::Server;
     /// use disruptor_server::pipeline::{Event, Verdict};
     ///
     /// let server = Server::builder().stage("risk", || {
-    ///     let mut open = 0;
-    ///     move |order: &Event<'_>| {
-    ///         open += 1;
-    ///         Ok(if order.payload().len() < 1_000 && open < 1_000_000 {
+    ///     |order: &Event<'_>| {
+    ///         Ok(if order.payload().len() < 1_000 {
     ///             Verdict::Pass
     ///         } else {
     ///             Verdict::Reject("too risky".to_owned())

@@ -59,7 +59,7 @@ pub trait Agent<M: MessageType> {
     /// Restores a state that [`save`](Self::save) returned.
     ///
     /// # Errors
-    /// Returns an error if the state can't be read. The engine then tries again later.
+    /// Returns an error if the state can't be read. A durable agent then [halts](crate::AgentStatus::halted).
     fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
         let _ = state;
         Err("the agent has a saved state, so it must implement `load`".into())
@@ -98,8 +98,7 @@ impl<'a, M: MessageType> Context<'a, M> {
     /// Publishes a message that follows from the present one.
     ///
     /// If the ring is full, the message waits in the agent's [outbox](super::AgentOptions::outbox). If the
-    /// agent handles the present message again, the same call publishes nothing new. For that, a stream must
-    /// still know the message's [id](crate::Options::id_window).
+    /// agent handles the present message again, the same call publishes nothing new.
     ///
     /// # Errors
     /// Returns a [`PublishError`]. Pass it on with `?`: the engine then repeats the present message later.

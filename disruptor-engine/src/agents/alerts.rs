@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::latency::Latency;
-use super::status::{AgentStatus, Lags, Shared};
+use super::shared::{Lags, Shared};
+use crate::supervise::{Latency, Status as AgentStatus};
 
 /// The time between two looks at the agents.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -133,7 +133,7 @@ pub(super) fn watch(
     let mut errors = restarts.clone();
     while stops.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
         for (index, agent) in lags.statuses(agents).into_iter().enumerate() {
-            let latency = agents[index].recent_latency();
+            let latency = agents[index].recent_latency(&agent.histogram);
             for (reason, is_beyond) in [
                 (AlertReason::Stuck, agent.busy_for.is_some_and(|time| time >= limits.busy_for)),
                 (AlertReason::Behind, agent.lag > limits.lag),

@@ -14,15 +14,14 @@ use disruptor_runtime::wait::Wait;
 
 use super::alerts::{self, Alert, AlertLimits, Hook};
 use super::codec::Codec;
-use super::durable::Supervisor;
 use super::lanes::Lanes;
 use super::options::AgentOptions;
 use super::output::Output;
 use super::places::{Cores, Places};
 use super::publisher::{StreamPublisher, Target};
 use super::routing::{Route, Taken};
-use super::status::Shared;
-use super::{Backend, Engine, MessageType, TypedPublisher, memory};
+use super::shared::Shared;
+use super::{Backend, Engine, MessageType, TypedPublisher, durable, memory};
 use crate::{Error, Options, Start};
 
 /// Collects the agents of an [`Engine`].
@@ -180,22 +179,21 @@ impl<M: MessageType> EngineBuilder<M> {
             let taken = Arc::new(Taken::from(first));
             if options.share.is_by_load() {
                 // The worker that had taken a message may not be the one that takes it now.
-                consumers.iter_mut().for_each(|consumer| consumer.go_back(first));
+                consumers.iter_mut().try_for_each(|consumer| consumer.seek(Start::At(first)))?;
             }
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
-                let shared = Arc::new(Shared::new(name, &options.name, started));
+                let shared = Arc::new(Shared::new(name, &options.name, started, Some(consumer.stopper())));
                 let route = Route::new(Arc::clone(&options), (index, names.len()), Arc::clone(&taken));
                 let output = engine.output(&options, &shared);
-                let supervisor = Supervisor::new(
-                    Arc::clone(&options),
+                let setup = durable::Setup {
+                    options: Arc::clone(&options),
                     route,
                     codec,
-                    consumer,
                     output,
-                    Arc::clone(&shared),
-                );
-                engine
-                    .spawn(shared, places.next().expect("each thread has one"), move || supervisor.run())?;
+                    shared: Arc::clone(&shared),
+                };
+                let place = places.next().expect("each thread has one");
+                engine.spawn(shared, place, move || durable::run(setup, consumer))?;
             }
         }
         Ok(engine)
@@ -208,7 +206,8 @@ impl<M: MessageType> EngineBuilder<M> {
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
         let mut places = self.places.of(&self.agents, workers)?.into_iter();
-        let shared = |agent, name: &String| (name.clone(), Arc::new(Shared::new(name, agent, notes.started)));
+        let shared =
+            |agent, name: &String| (name.clone(), Arc::new(Shared::new(name, agent, notes.started, None)));
         let all: BTreeMap<String, Arc<Shared>> = (workers.iter())
             .flat_map(|(agent, names)| names.iter().map(move |name| shared(agent, name)))
             .collect();
@@ -336,7 +335,7 @@ impl<M: MessageType> Engine<M> {
         let run = move || {
             // The engine waits for this.
             let _ = placed.send(place.apply());
-            shared.begin_thread();
+            shared.thread.begin();
             run();
         };
         let thread = thread::Builder::new().name(name.clone()).spawn(run).map_err(Error::Thread)?;

@@ -1,8 +1,7 @@
-//! The thread of an agent on a stream: gives it messages, and creates it anew when it fails.
+//! An agent on a stream, as a task of the supervisor.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
@@ -11,258 +10,172 @@ use super::MessageType;
 use super::agent::{Agent, Context};
 use super::codec::Codec;
 use super::control::{self, Control};
-use super::failures::{Failures, text_of};
 use super::options::AgentOptions;
-use super::output::Output;
+use super::output::{OUTBOX_POLL, Output};
 use super::routing::Route;
-use super::status::{AgentState, Shared};
-use crate::{CommitError, Consumer};
+use super::shared::Shared;
+use crate::consumer::{Consumer, Start};
+use crate::envelope::Event;
+use crate::stream::StreamCore;
+use crate::supervise::{AgentState, Failure, Plan, Supervisor, Taken, Task, catch};
 
-/// The latency of each message with a multiple of this number is measured.
+/// The latency of one in this many messages is measured.
 const SAMPLE_INTERVAL: u64 = 64;
 
+/// What a durable agent or one of its workers runs with.
+pub(super) struct Setup<M: MessageType> {
+    pub(super) options: Arc<AgentOptions<M>>,
+    pub(super) route: Route<M>,
+    pub(super) codec: Codec<M>,
+    pub(super) output: Output<M>,
+    pub(super) shared: Arc<Shared>,
+}
+
 /// Runs one agent until the engine stops.
-pub(super) struct Supervisor<M: MessageType> {
-    options: Arc<AgentOptions<M>>,
-    route: Route<M>,
-    codec: Codec<M>,
-    consumer: Consumer,
-    output: Output<M>,
-    shared: Arc<Shared>,
+pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
+    let (options, progress) = (Arc::clone(&setup.options), Arc::clone(&setup.shared.progress));
+    let stream = Arc::clone(&consumer.core);
+    let task =
+        Durable { setup, stream, agent: None, message: M::default(), plan: None, pause: None, resumed: None };
+    Supervisor::new(task, consumer, options.retry(), Arc::clone(&progress))
+        .events_per_snapshot(options.messages_per_snapshot)
+        .run();
+    progress.set_state(AgentState::Stopped);
+}
+
+struct Durable<M: MessageType> {
+    setup: Setup<M>,
+    stream: Arc<StreamCore>,
+    /// `None` after a failure, which may have left its state half changed.
+    agent: Option<Box<dyn Agent<M>>>,
     message: M,
-    /// The message that the agent is handling.
-    current: Option<Sequence>,
-    /// The control message that paused the agent, after the pause. It comes again then.
+    /// What the last control message asks for.
+    plan: Option<Plan>,
+    /// The control message that pauses the agent, and a reader that looks for the end of the pause. The
+    /// position stays before that message, so that the pause survives a restart.
+    pause: Option<(Sequence, Consumer)>,
+    /// The control message whose pause is over.
     resumed: Option<Sequence>,
-    /// Whether the journal has lost messages that the agent published.
-    has_lost: bool,
-    /// Every message below this one is handled, and all that the agent published for them is committed.
-    stored: Sequence,
-    stored_at: Instant,
 }
 
-/// Why an agent leaves its loop.
-enum End {
-    Stop,
-    Reload,
+/// Returns what a control message says to this agent.
+fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
+    (event.kind() == Some(control::KIND)).then(|| Control::for_agent(event.payload(), agent))?
 }
 
-impl<M: MessageType> Supervisor<M> {
-    pub(super) fn new(
-        options: Arc<AgentOptions<M>>,
-        route: Route<M>,
-        codec: Codec<M>,
-        mut consumer: Consumer,
-        output: Output<M>,
-        shared: Arc<Shared>,
-    ) -> Self {
-        consumer.supervise();
-        Self {
-            options,
-            route,
-            codec,
-            stored: consumer.next_sequence(),
-            consumer,
-            output,
-            shared,
-            message: M::default(),
-            current: None,
-            resumed: None,
-            has_lost: false,
-            stored_at: Instant::now(),
+impl<M: MessageType> Durable<M> {
+    fn obey(&mut self, event: &Event<'_>) -> Taken {
+        match control_for(event, &self.setup.options.name) {
+            Some(Control::Pause) if self.resumed != Some(event.sequence) => {
+                let later = Consumer::new(Arc::clone(&self.stream), Start::At(event.sequence + 1));
+                self.pause = Some((event.sequence, later));
+                return Taken::Deferred;
+            }
+            Some(Control::Drain) => self.plan = Some(Plan::End),
+            Some(Control::Reload) => self.plan = Some(Plan::Restart),
+            _ => {}
         }
-    }
-
-    pub(super) fn run(mut self) {
-        let mut failures = Failures::new(&self.options);
-        while !self.shared.stops() {
-            let reason = match catch_unwind(AssertUnwindSafe(|| self.handle_messages())) {
-                Ok(Ok(End::Stop)) => break,
-                Ok(Ok(End::Reload)) => continue,
-                Ok(Err(error)) => error.to_string(),
-                Err(panic) => text_of(&*panic),
-            };
-            self.shared.end_message();
-            self.output.fail();
-            self.shared.fail(reason.clone());
-            let current = self.current.take();
-            if let Some(message) = current
-                && !std::mem::take(&mut self.output.is_excused)
-                && failures.count(message, &self.options)
-                // An error here leaves the message where it is, and the next failure tries again.
-                && self.consumer.give_up(&*reason).is_ok()
-            {
-                self.shared.count_dead();
-                if let Some(hook) = &self.options.on_dead_letter {
-                    // The next messages come all the same.
-                    let _ = catch_unwind(AssertUnwindSafe(|| hook(&self.message, &reason)));
-                }
-                self.shared.restart();
-                continue;
-            }
-            // An agent with state goes further back, to its last snapshot, when it is created.
-            let _ = self.confirm();
-            let again = if std::mem::take(&mut self.has_lost) { Some(self.stored) } else { current };
-            if let Some(again) = again {
-                self.output.go_back(again);
-                self.consumer.go_back(again);
-            }
-            self.consumer.pause(failures.pause(self.shared.handled(), &self.options), &self.shared.stops);
-            self.shared.restart();
-        }
-        self.shared.end();
-        self.consumer.wake_others();
-    }
-
-    /// Creates the agent, and gives it messages until it fails or should stop.
-    fn handle_messages(&mut self) -> Result<End, BoxError> {
-        let mut agent = self.options.factory.make();
-        let has_state = agent.save().is_some();
-        self.route.check(has_state)?;
-        if has_state {
-            match self.consumer.load_snapshot()? {
-                Some(state) => {
-                    // What follows is repeated, and publishes the same again.
-                    self.output.go_back(self.consumer.next_sequence());
-                    agent.load(&state)?;
-                }
-                None => self.save(&*agent)?,
-            }
-        }
-        let mut since_snapshot = 0;
-        let mut end = End::Stop;
-        while !self.shared.stops() {
-            let interval = self.consumer.position_interval();
-            let is_stored = self.stored == self.consumer.next_sequence();
-            let mut deadline = (!is_stored).then(|| self.stored_at + interval);
-            if !self.output.flush()? {
-                let soon = Instant::now() + OUTBOX_PAUSE;
-                deadline = Some(deadline.map_or(soon, |deadline| deadline.min(soon)));
-            }
-            let Some(event) = self.consumer.next_until(deadline, &self.shared.stops)? else {
-                if self.consumer.has_ended() {
-                    break;
-                }
-                if self.stored_at.elapsed() >= interval {
-                    self.store()?;
-                }
-                continue;
-            };
-            let sequence = event.sequence;
-            self.current = Some(sequence);
-            if event.has_kind() && event.kind() == Some(control::KIND) {
-                let control = Control::for_agent(event.payload(), &self.options.name);
-                self.current = None;
-                if control == Some(Control::Pause)
-                    && self.resumed != Some(sequence)
-                    && !self.wait_for_resume(sequence)?
-                {
-                    break;
-                }
-                match control {
-                    Some(Control::Drain) => break,
-                    Some(Control::Reload) => {
-                        end = End::Reload;
-                        break;
-                    }
-                    _ => {}
-                }
-                continue;
-            }
-            (self.codec.decode)(&mut self.message, event.payload())?;
-            if self.route.takes(sequence, &self.message) {
-                self.shared.begin_batch();
-                self.shared.begin_message(sequence);
-                if self.shared.handled().is_multiple_of(SAMPLE_INTERVAL) {
-                    self.shared.measure(event.time().elapsed().unwrap_or_default());
-                }
-                let mut context = Context::durable(event, &mut self.output);
-                context.trace(&self.shared.name, |context| agent.handle(&self.message, context))?;
-                self.shared.add_handled(1);
-                self.shared.end_batch();
-                since_snapshot += 1;
-            }
-            self.current = None;
-            if has_state && since_snapshot >= self.options.messages_per_snapshot {
-                since_snapshot = 0;
-                self.save(&*agent)?;
-            } else if self.stored_at.elapsed() >= interval {
-                self.store()?;
-            }
-        }
-        if has_state {
-            self.save(&*agent)?
-        } else {
-            self.store()?
-        }
-        Ok(end)
-    }
-
-    /// Waits for the control message that ends a pause. Returns false if the agent should stop or the stream
-    /// is closed before it comes. The position stays before the pause, so that it also survives a restart.
-    fn wait_for_resume(&mut self, pause: Sequence) -> Result<bool, BoxError> {
-        self.consumer.go_back(pause);
-        self.store()?;
-        self.shared.set_state(AgentState::Paused);
-        let mut later = self.consumer.reader_at(pause + 1);
-        while let Some(event) = later.next_until(None, &self.shared.stops)? {
-            if event.kind() == Some(control::KIND)
-                && Control::for_agent(event.payload(), &self.options.name) == Some(Control::Resume)
-            {
-                self.resumed = Some(pause);
-                self.shared.set_state(AgentState::Running);
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    /// Saves the agent's state, and then its position.
-    fn save(&mut self, agent: &dyn Agent<M>) -> Result<(), BoxError> {
-        self.confirm()?;
-        if let Some(state) = agent.save() {
-            self.consumer.save_snapshot(&state)?;
-        }
-        self.store()
-    }
-
-    /// Stores the position, once everything that the agent has published is committed. After a crash, the
-    /// agent would otherwise never publish what was lost.
-    fn store(&mut self) -> Result<(), BoxError> {
-        self.confirm()?;
-        self.consumer.done()?;
-        self.consumer.store()?;
-        self.route.settle();
-        (self.stored, self.stored_at) = (self.consumer.next_sequence(), Instant::now());
-        Ok(())
-    }
-
-    /// Waits until everything that the agent has published is committed.
-    fn confirm(&mut self) -> Result<(), BoxError> {
-        const LOOK: Duration = Duration::from_millis(100);
-        while !self.output.flush()? {
-            if self.shared.stops() && self.consumer.is_unavailable() {
-                return Err(CommitError::Timeout.into());
-            }
-            self.consumer.pause(OUTBOX_PAUSE, &self.shared.stops);
-        }
-        while let Some(receipt) = &self.output.last_receipt {
-            match receipt.wait_within(LOOK) {
-                // A stop doesn't wait for a disk that can't be written.
-                Err(CommitError::Timeout) if self.shared.stops() && self.consumer.is_unavailable() => {
-                    return Err(CommitError::Timeout.into());
-                }
-                Err(CommitError::Timeout) => {}
-                result => {
-                    self.output.last_receipt = None;
-                    self.has_lost |= result == Err(CommitError::Lost);
-                    return Ok(result.map(drop)?);
-                }
-            }
-        }
-        Ok(())
+        Taken::Skipped
     }
 }
 
-/// The pause before another attempt to publish what is in the outbox.
-const OUTBOX_PAUSE: Duration = Duration::from_millis(1);
+impl<M: MessageType> Task for Durable<M> {
+    fn start(&mut self, position: Sequence) -> Result<bool, Failure> {
+        (self.agent, self.plan, self.pause) = (None, None, None);
+        self.setup.output.restart(&self.stream, position)?;
+        let has_state = self.agent.insert(self.setup.options.factory.make()).save().is_some();
+        self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
+        Ok(has_state)
+    }
+
+    fn needs_restart(&self) -> bool {
+        self.agent.is_none()
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        self.agent.as_ref()?.save()
+    }
+
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.agent.as_mut().expect("it was started").load(snapshot)
+    }
+
+    #[inline]
+    fn begin(&mut self) -> Result<Plan, Failure> {
+        self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+        while let Some((pause, later)) = &mut self.pause {
+            match later.try_next().map_err(|error| Failure::Wait(error.to_string()))? {
+                Some(event) if control_for(&event, &self.setup.options.name) != Some(Control::Resume) => {}
+                Some(_) => (self.resumed, self.pause) = (Some(*pause), None),
+                None => return Ok(Plan::Pause(later.next_sequence())),
+            }
+        }
+        Ok(self.plan.unwrap_or(Plan::Batch(1)))
+    }
+
+    #[inline]
+    fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
+        let sequence = event.sequence;
+        if event.has_kind() && event.kind() == Some(control::KIND) {
+            return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
+        }
+        let Setup { options, route, codec, output, shared } = &mut self.setup;
+        if options.given_up.contains(&sequence) {
+            return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
+        }
+        catch(|| (codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
+            Failure::Halt(format!(
+                "message {sequence} can't be decoded: {reason}; run a build that can decode it, or make it a \
+                 dead letter with `AgentOptions::give_up_on({sequence})`"
+            ))
+        })?;
+        if !route.takes(sequence, &self.message) {
+            return Ok(Taken::Skipped);
+        }
+        if !is_replay && shared.progress.handled().is_multiple_of(SAMPLE_INTERVAL) {
+            shared.progress.measure(event.time().elapsed().unwrap_or_default(), 1);
+        }
+        let agent = self.agent.as_mut().expect("it was started");
+        output.begin(is_replay);
+        let mut context = Context::durable(event, output);
+        if let Err(reason) =
+            catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
+        {
+            self.agent = None;
+            return Err(output.fail(reason));
+        }
+        if is_replay {
+            shared.progress.add(1, 0);
+        }
+        Ok(Taken::Passed)
+    }
+
+    /// Downstream agents shouldn't wait for more than one message, which may take long.
+    fn is_full(&self) -> bool {
+        true
+    }
+
+    fn gave_up(&mut self, reason: &str) {
+        // An agent that is still there never got the message, which wasn't decoded.
+        if let (None, Some(hook)) = (&self.agent, &self.setup.options.on_dead_letter) {
+            hook(&self.message, reason);
+        }
+    }
+
+    fn wake_within(&self) -> Option<Duration> {
+        (self.setup.shared.outbox() > 0).then_some(OUTBOX_POLL)
+    }
+
+    fn must_store(&self) -> bool {
+        self.setup.output.has_lost()
+    }
+
+    fn sync(&mut self) -> Result<(), Failure> {
+        self.setup.output.sync(&self.stream)
+    }
+
+    fn stored(&mut self, position: Sequence) {
+        self.setup.route.settle();
+        self.setup.output.forget_before(position);
+    }
+}

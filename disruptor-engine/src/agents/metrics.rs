@@ -2,7 +2,8 @@
 
 use disruptor_runtime::Sequence;
 
-use super::{AgentStatus, Backend, Engine, MessageType, ProcessUsage};
+use super::{Backend, Engine, MessageType};
+use crate::supervise::{ProcessUsage, Status};
 
 /// What an engine, its agents and its process do: see [`Engine::metrics`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub struct Metrics {
     /// Why a durable engine takes no messages at the moment.
     pub unavailable: Option<String>,
     /// The state of each agent.
-    pub agents: Vec<AgentStatus>,
+    pub agents: Vec<Status>,
     /// What the process uses. Only Linux tells.
     pub process: Option<ProcessUsage>,
 }

@@ -9,9 +9,7 @@ mod configure;
 mod control;
 mod durable;
 mod factory;
-mod failures;
 mod lanes;
-mod latency;
 mod memory;
 mod message_type;
 mod metrics;
@@ -22,8 +20,7 @@ mod places;
 mod profile;
 mod publisher;
 mod routing;
-mod status;
-mod usage;
+mod shared;
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,16 +34,14 @@ pub use builder::EngineBuilder;
 use codec::Codec;
 pub use control::Control;
 use lanes::Lanes;
-pub use latency::Latency;
 pub use message_type::MessageType;
 pub use metrics::Metrics;
 pub use options::AgentOptions;
 pub use output::WhenFull;
 pub use publisher::{Refused, TypedPublisher};
-pub use status::{AgentState, AgentStatus};
-use status::{Lags, Shared};
-pub use usage::{ProcessUsage, ThreadUsage};
+use shared::{Lags, Shared};
 
+use crate::supervise::{AgentState, Status};
 use crate::{ControlError, Message, Receipt, StopError, Stream};
 
 /// Runs agents on messages of the type `M`, in memory or on a durable stream.
@@ -142,7 +137,7 @@ impl<M: MessageType> Engine<M> {
 
     /// Returns the state of each agent.
     #[must_use]
-    pub fn agents(&self) -> Vec<AgentStatus> {
+    pub fn agents(&self) -> Vec<Status> {
         self.backend.lags().statuses(&self.agents)
     }
 
@@ -154,9 +149,9 @@ impl<M: MessageType> Engine<M> {
             Backend::Memory(ring) => ring.is_idle(&self.agents),
             Backend::Durable(stream, _) => {
                 let next = stream.next_sequence();
-                let is_done =
-                    |agent: AgentStatus| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0;
+                let is_done = |agent: Status| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0;
                 stream.committed() == next
+                    && !self.agents.iter().any(|agent| agent.progress.is_starting())
                     && self.agents().into_iter().all(is_done)
                     && stream.next_sequence() == next
             }
@@ -206,7 +201,8 @@ impl<M: MessageType> Engine<M> {
     /// the messages that they are handling, and continue after the next start.
     ///
     /// # Errors
-    /// Returns a [`StopError`] with the agents that are still busy. You can call this again.
+    /// Returns a [`StopError`] with the agents that are still busy. You can call this again. If you drop
+    /// the engine instead, they can't write anything more.
     pub fn stop(&mut self, limit: Duration) -> Result<(), StopError> {
         let deadline = Instant::now() + limit;
         self.lanes.close();
@@ -237,9 +233,8 @@ impl<M: MessageType> Engine<M> {
 
     fn tell_to_stop(&self) {
         self.agents.iter().for_each(|agent| agent.stop());
-        match &self.backend {
-            Backend::Memory(ring) => ring.monitor.halt(),
-            Backend::Durable(stream, _) => stream.core().signal.wake(),
+        if let Backend::Memory(ring) = &self.backend {
+            ring.monitor.halt();
         }
     }
 }
@@ -253,6 +248,13 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them: one may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
+        let has_outlived_stop =
+            |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
+        if let Backend::Durable(stream, _) = &self.backend
+            && self.agents.iter().any(has_outlived_stop)
+        {
+            stream.core().consumers.fence.revoke();
+        }
         self.tell_to_stop();
     }
 }

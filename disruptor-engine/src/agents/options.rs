@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_journal::BoxError;
+use disruptor_runtime::Sequence;
 
 use super::factory::Factory;
 use super::output::WhenFull;
 use super::routing::Share;
 use super::{Agent, Context, MessageType};
+use crate::supervise::{Backoff, Retry};
 
 type Filter<M> = dyn Fn(&M) -> bool + Send + Sync;
 type DeadLetterHook<M> = dyn Fn(&M, &str) + Send + Sync;
@@ -29,6 +31,7 @@ pub struct AgentOptions<M: MessageType> {
     pub(super) messages_per_snapshot: u64,
     pub(super) outbox: (usize, WhenFull),
     pub(super) on_dead_letter: Option<Box<DeadLetterHook<M>>>,
+    pub(super) given_up: Vec<Sequence>,
     pub(super) cores: Vec<usize>,
     pub(super) priority: Option<u8>,
 }
@@ -61,6 +64,7 @@ impl<M: MessageType> AgentOptions<M> {
             messages_per_snapshot: 10_000,
             outbox: (1_024, WhenFull::Fail),
             on_dead_letter: None,
+            given_up: Vec::new(),
             cores: Vec::new(),
             priority: None,
         }
@@ -120,6 +124,13 @@ impl<M: MessageType> AgentOptions<M> {
         Self { on_dead_letter: Some(Box::new(hook)), ..self }
     }
 
+    /// Makes the message with this sequence a dead letter without decoding or handling it. This is the way past
+    /// a message at which a durable agent has [halted](crate::AgentStatus::halted). An engine in memory ignores it.
+    pub fn give_up_on(mut self, message: Sequence) -> Self {
+        self.given_up.push(message);
+        self
+    }
+
     /// Pins the agent's thread to a core, or each of its workers to one of several. The engine doesn't start
     /// without them.
     pub fn cores(self, cores: impl IntoIterator<Item = usize>) -> Self {
@@ -136,8 +147,8 @@ impl<M: MessageType> AgentOptions<M> {
         Self { attempts, ..self }
     }
 
-    /// Sets the pause before the agent is created anew. It doubles with each failure in a row, up to the
-    /// longest one. The defaults are 10 ms and 5 s.
+    /// Sets the [`Backoff`] before the agent is restarted. It doubles with each failure in a row, from the
+    /// shortest delay to the longest. The defaults are 10 ms and 5 s.
     pub fn pauses(self, shortest: Duration, longest: Duration) -> Self {
         Self { shortest_pause: shortest, longest_pause: longest, ..self }
     }
@@ -146,5 +157,9 @@ impl<M: MessageType> AgentOptions<M> {
     /// many messages are repeated.
     pub fn messages_per_snapshot(self, messages: u64) -> Self {
         Self { messages_per_snapshot: messages, ..self }
+    }
+
+    pub(super) fn retry(&self) -> Retry {
+        Retry::new(self.attempts, Backoff::new(self.shortest_pause, self.longest_pause))
     }
 }

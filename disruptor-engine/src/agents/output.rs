@@ -1,16 +1,29 @@
 //! What an agent publishes while it handles a message.
+//!
+//! Each output is published once, however often its cause is handled. In a stream, all outputs for causes
+//! before the stored position are committed, so a replay publishes nothing. For later causes, the log tells
+//! which outputs it has: their ids are `agent/NAME/CAUSE/INDEX`.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
 use super::MessageType;
 use super::publisher::TypedPublisher;
-use super::status::Shared;
-use crate::{PublishError, Receipt};
+use super::shared::Shared;
+use crate::envelope::Event;
+use crate::error::{CommitError, PublishError};
+use crate::stream::{Receipt, StreamCore};
+use crate::supervise::Failure;
+
+/// The time between two attempts to publish what is in a durable agent's outbox.
+pub(super) const OUTBOX_POLL: Duration = Duration::from_millis(1);
+
+/// How often an agent that waits for a commit checks whether it should stop.
+const COMMIT_POLL: Duration = Duration::from_millis(100);
 
 /// What happens to a message that an agent publishes while the ring and the agent's outbox are full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,7 +36,7 @@ pub enum WhenFull {
     /// [`Context::publish`](super::Context::publish) returns [`PublishError::Full`].
     #[default]
     Fail,
-    /// The message is lost, and counted in [`AgentStatus::dropped`](super::AgentStatus::dropped).
+    /// The message is lost, and counted in [`AgentStatus::dropped`](crate::AgentStatus::dropped).
     Drop,
 }
 
@@ -76,13 +89,18 @@ pub(super) struct Output<M: MessageType> {
     cause: Sequence,
     /// The number of messages that it has published for `cause` in this attempt.
     index: usize,
-    /// A message that failed, and the number of messages that were published for it. An engine in memory
-    /// publishes these only once. A stream knows their ids instead.
+    /// A message that failed, and the number of messages that were published for it.
     failed: (Sequence, usize),
+    /// Whether the present message is part of a replay.
+    is_replay: bool,
+    /// The cause and index of the outputs that the log had for unhandled messages, once it has been read.
+    in_log: Option<BTreeSet<(Sequence, usize)>>,
     /// The last message that may not be committed yet.
-    pub(super) last_receipt: Option<Receipt>,
+    last_receipt: Option<Receipt>,
+    /// Whether the journal has lost outputs since the position was stored.
+    has_lost: bool,
     /// Set if publishing failed through no fault of the message.
-    pub(super) is_excused: bool,
+    is_excused: bool,
 }
 
 /// A message in the outbox.
@@ -111,19 +129,29 @@ impl<M: MessageType> Output<M> {
             cause: -1,
             index: 0,
             failed: (-1, 0),
+            is_replay: false,
+            in_log: None,
             last_receipt: None,
+            has_lost: false,
             is_excused: false,
         }
     }
 
-    /// Remembers what was published for a message that failed and comes again.
-    pub(super) fn fail(&mut self) {
+    /// Prepares for the next message of a stream.
+    #[inline]
+    pub(super) fn begin(&mut self, is_replay: bool) {
+        (self.is_replay, self.is_excused) = (is_replay, false);
+    }
+
+    /// Remembers what was published for a message that failed and comes again. Returns whose fault that is.
+    pub(super) fn fail(&mut self, reason: String) -> Failure {
         if self.cause >= 0 {
             let (failed, published) = self.failed;
             let published = if failed == self.cause { published.max(self.index) } else { self.index };
             self.failed = (self.cause, published);
             self.cause = -1;
         }
+        if std::mem::take(&mut self.is_excused) { Failure::Wait(reason) } else { Failure::Attempt(reason) }
     }
 
     /// Publishes a message that follows from `cause`, now or when it is due.
@@ -134,11 +162,15 @@ impl<M: MessageType> Output<M> {
         root: Root<'_>,
         due: Option<SystemTime>,
     ) -> Result<(), PublishError> {
+        if self.is_replay {
+            return Ok(());
+        }
         if cause != self.cause {
             (self.cause, self.index) = (cause, 0);
         }
         let index = self.index;
-        if self.publisher.is_in_memory() && self.failed.0 == cause && index < self.failed.1 {
+        let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&(cause, index)));
+        if is_in_log || self.failed.0 == cause && index < self.failed.1 {
             self.index += 1;
             return Ok(());
         }
@@ -149,7 +181,8 @@ impl<M: MessageType> Output<M> {
             match self.publisher.publish_for(&mut message, &origin) {
                 Ok(receipt) => {
                     self.index += 1;
-                    return self.remember(receipt);
+                    self.remember(receipt);
+                    return Ok(());
                 }
                 Err(PublishError::Full) => {}
                 Err(error) => return Err(self.excuse(error)),
@@ -187,7 +220,7 @@ impl<M: MessageType> Output<M> {
             let Waiting { cause, index, ref root, due, .. } = waiting;
             let origin = Origin { agent: &agent, cause, index, root: root.clone(), due };
             match self.publisher.publish_for(&mut waiting.message, &origin) {
-                Ok(receipt) => self.remember(receipt)?,
+                Ok(receipt) => self.remember(receipt),
                 Err(error) => {
                     self.outbox.push_front(waiting);
                     return if error == PublishError::Full { Ok(false) } else { Err(self.excuse(error)) };
@@ -198,23 +231,88 @@ impl<M: MessageType> Output<M> {
         Ok(true)
     }
 
-    /// Drops from the outbox what follows from this message and later ones, because they will be repeated.
-    pub(super) fn go_back(&mut self, to: Sequence) {
-        self.outbox.retain(|waiting| waiting.cause < to);
-        self.shared.set_outbox(self.outbox.len());
-    }
-
     /// Keeps the receipt of the last message, which stands for all earlier ones of the same journal.
-    fn remember(&mut self, receipt: Receipt) -> Result<(), PublishError> {
-        if let Some(before) = self.last_receipt.take_if(|before| before.is_of_other_journal(&receipt))
-            && let Err(error) = before.wait()
-        {
-            // The supervisor finds the loss in the receipt, and repeats what led to the lost messages.
-            self.last_receipt = Some(before);
-            return Err(self.excuse(PublishError::Unavailable { reason: error.to_string() }));
+    fn remember(&mut self, receipt: Receipt) {
+        if let Some(before) = self.last_receipt.take_if(|before| before.is_of_other_journal(&receipt)) {
+            self.has_lost |= before.wait().is_err();
         }
         self.last_receipt = Some(receipt);
+    }
+
+    pub(super) fn has_lost(&self) -> bool {
+        self.has_lost
+    }
+
+    /// Waits until all outputs are committed. If some are lost, their causes must come again.
+    pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
+        loop {
+            if !self.flush().map_err(|error| Failure::Wait(error.to_string()))? {
+                std::thread::sleep(OUTBOX_POLL);
+            } else {
+                let result = self.last_receipt.as_ref().map(|receipt| receipt.wait_within(COMMIT_POLL));
+                if result != Some(Err(CommitError::Timeout)) {
+                    self.has_lost |= matches!(result, Some(Err(_)));
+                    self.last_receipt = None;
+                    return if self.has_lost {
+                        Err(Failure::Rewind(CommitError::Lost.to_string()))
+                    } else {
+                        Ok(())
+                    };
+                }
+            }
+            // A stop doesn't wait for a disk that can't be written.
+            if self.shared.stops() && stream.is_unavailable() {
+                return Err(Failure::Wait(CommitError::Timeout.to_string()));
+            }
+        }
+    }
+
+    /// Finds out which outputs the log has for the messages from `position` on, unless that is known.
+    pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
+        // Without an outbox or a receipt, `sync` has reported the loss, and the position has gone back.
+        if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
+            (self.has_lost, self.in_log, self.cause, self.failed) = (false, None, -1, (-1, 0));
+        }
+        if self.in_log.is_none() {
+            if stream.is_unavailable() {
+                return Err(Failure::Wait("the stream's journal can't be written now".to_owned()));
+            }
+            let found = self.read_log(stream, position).map_err(|error| Failure::Wait(error.to_string()))?;
+            self.in_log = Some(found);
+        }
         Ok(())
+    }
+
+    /// An output comes after its cause, so the log before `position` has none that matter.
+    fn read_log(
+        &self,
+        stream: &StreamCore,
+        position: Sequence,
+    ) -> Result<BTreeSet<(Sequence, usize)>, disruptor_journal::Error> {
+        let (journal, prefix) = (stream.tail(), format!("agent/{}/", self.agent));
+        let output = |event: Event<'_>| {
+            let (cause, index) = event.id()?.strip_prefix(&prefix)?.split_once('/')?;
+            Some((cause.parse().ok().filter(|cause| *cause >= position)?, index.parse().ok()?))
+        };
+        let (mut events, mut found) =
+            (journal.follow(position.max(journal.first_sequence()?))?, BTreeSet::new());
+        // Publishers may be faster than this loop, and what they add now isn't from an earlier run.
+        let end = stream.next_sequence();
+        while events.next_sequence() < end
+            && let Some(stored) = events.next_event()?
+        {
+            found.extend(
+                Event::decode(stored.sequence, stored.bytes).filter(Event::has_fields).and_then(output),
+            );
+        }
+        Ok(found)
+    }
+
+    /// Forgets the outputs of messages that don't come again.
+    pub(super) fn forget_before(&mut self, position: Sequence) {
+        if let Some(outputs) = &mut self.in_log {
+            *outputs = outputs.split_off(&(position, 0));
+        }
     }
 
     /// A stream takes messages again later. In memory, the agent itself may be what keeps the ring full.

@@ -11,10 +11,11 @@ use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
 
 pub use stopper::Stopper;
+pub(crate) use supervised::Found;
 
 use crate::envelope::Event;
 use crate::lock::lock;
-use crate::registry::{Named, Outcome};
+use crate::registry::{Counts, Named, Outcome};
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
 use crate::{ConsumeError, Error, Stream};
@@ -83,10 +84,7 @@ pub struct Consumer {
     /// A named consumer that must have handled an event before this one gets it.
     after: Option<Arc<Named>>,
     stored: Instant,
-    /// Whether an agent uses this consumer: its position is stored only by [`store`](Self::store), and events
-    /// that it gave up on don't come again.
-    is_supervised: bool,
-    /// Whether only [`done`](Self::done) says that events are handled.
+    /// Whether only [`done`](Self::done) moves the position, and only [`store`](Self::store) stores it.
     is_by_hand: bool,
     /// Whether it reads events as soon as they are on the disk, to replicate them.
     pub(crate) reads_uncommitted: bool,
@@ -134,7 +132,6 @@ impl Consumer {
             named: None,
             after: None,
             stored: Instant::now(),
-            is_supervised: false,
             is_by_hand: false,
             reads_uncommitted: false,
             stops: Arc::default(),
@@ -148,7 +145,12 @@ impl Consumer {
         (consumer.named, consumer.takes_batches) = (Some(named), false);
         consumer.begin()?;
         let named = consumer.named.as_ref().expect("it has a name");
-        named.move_to(consumer.next);
+        if named.position().is_none() {
+            named.advance(
+                consumer.next,
+                Counts { expired: consumer.next.max(0).unsigned_abs(), ..Counts::default() },
+            );
+        }
         // Retention keeps what this consumer still has to read, from now on.
         named.store()?;
         consumer.core.update_retention();
@@ -166,7 +168,7 @@ impl Consumer {
     /// [`store`](Self::store) stores the position. Otherwise, asking for the next event does both. Events on
     /// which this consumer has given up don't come again.
     pub fn confirm_by_hand(&mut self) {
-        (self.is_by_hand, self.is_supervised) = (true, true);
+        self.is_by_hand = true;
     }
 
     /// Returns a handle that ends the waiting of this consumer from another thread.
@@ -279,7 +281,7 @@ impl Consumer {
             named.move_to(self.next);
             // Later consumers may wait for what this one has now skipped.
             self.core.signal.wake();
-            if !self.is_supervised {
+            if !self.is_by_hand {
                 named.store()?;
             }
         }
@@ -314,7 +316,7 @@ impl Consumer {
         }
         // Reading the clock takes longer than handling a small event, so this does it only for every 64th.
         if self.next % 64 == 0
-            && !self.is_supervised
+            && !self.is_by_hand
             && self.stored.elapsed() >= self.core.options.position_interval
         {
             self.store()?;
@@ -334,7 +336,7 @@ impl Consumer {
             let has_many = lock(&named.exceptions).are_many();
             if has_many {
                 let first = self.core.tail().first_sequence()?;
-                lock(&named.exceptions).forget_before(first)?;
+                self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))?;
             }
             self.core.update_retention();
         }
@@ -351,7 +353,7 @@ impl Consumer {
     /// If the consumer has no name, or has no event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (named, sequence, _) = self.last();
-        lock(&named.exceptions).add(sequence, Outcome::Rejected(reason.into()))
+        named.add_exception(sequence, Outcome::Rejected(reason.into()))
     }
 
     /// Returns the consumer's shared state, and its last event with its sequence.
@@ -428,7 +430,7 @@ impl Consumer {
         (ended || self.stops.load(Ordering::Relaxed)).then_some(false)
     }
 
-    fn wait(&mut self, deadline: Option<Instant>) -> bool {
+    pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
         self.go_live();
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
@@ -471,7 +473,7 @@ impl Consumer {
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
         let is_passed = Event::is_timer(stored)
             || self.named.as_ref().is_some_and(|named| {
-                named.withheld_by(self.next).is_some() || self.is_supervised && named.has_exception(self.next)
+                named.withheld_by(self.next).is_some() || self.is_by_hand && named.has_exception(self.next)
             })
             || self.after.as_ref().is_some_and(|after| {
                 after.has_exception(self.next) || after.withheld_by(self.next).is_some()
@@ -535,7 +537,7 @@ impl Drop for Consumer {
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some(named) = &self.named {
-            if !self.is_supervised {
+            if !self.is_by_hand {
                 // The last event may not have been handled, so it comes again. If the position can't be
                 // stored, more events do.
                 let _ = named.store();

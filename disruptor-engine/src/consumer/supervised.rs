@@ -1,55 +1,52 @@
-//! What agents need of their consumer.
-
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+//! What the supervisor needs of its consumer: it decides itself when the position moves.
 
 use disruptor_runtime::Sequence;
 
-use super::{Consumer, Start};
-use crate::stream::State;
-use crate::{ConsumeError, Event};
+use super::Consumer;
+use crate::envelope::Event;
+use crate::error::ConsumeError;
+use crate::lock::lock;
+use crate::registry::{Named, Outcome};
+
+/// What is already known about an event that was read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// Nothing speaks against handling it.
+    Event,
+    /// It is a timer, or an upstream consumer has withheld it.
+    Withheld,
+    /// This consumer has rejected it before.
+    Rejected,
+    /// This consumer has given up on it before.
+    Dead,
+}
 
 impl Consumer {
-    /// Stores the position only in [`store`](Self::store), and leaves out events that this consumer gave up
-    /// on.
-    pub(crate) fn supervise(&mut self) {
-        self.is_supervised = true;
-    }
-
-    /// Waits for the next event until the deadline, or until `stops` is set and the stream's threads are
-    /// woken.
-    pub(crate) fn next_until(
-        &mut self,
-        deadline: Option<Instant>,
-        stops: &AtomicBool,
-    ) -> Result<Option<Event<'_>>, ConsumeError> {
-        self.take(|consumer| {
-            consumer.go_live();
-            let next = consumer.next;
-            let check = || if is_set(stops) { Some(false) } else { consumer.is_available(next) };
-            consumer.core.signal.wait(deadline, check).unwrap_or(false)
-        })
-    }
-
-    /// Sleeps for this time, or until `stops` is set and the stream's threads are woken.
-    pub(crate) fn pause(&self, time: Duration, stops: &AtomicBool) {
-        self.core.signal.wait(Some(Instant::now() + time), || is_set(stops).then_some(()));
-    }
-
-    /// Continues with this event, but stores no position.
-    pub(crate) fn go_back(&mut self, to: Sequence) {
-        self.next = to;
-        self.follow = None;
-        self.batch = Default::default();
-        if let Some(named) = &self.named {
-            named.move_to(to);
+    /// Reads the next event if it is there, without skipping any and without moving the position.
+    #[inline]
+    pub(crate) fn read_next(&mut self, named: &Named) -> Result<Option<Found>, ConsumeError> {
+        let sequence = self.next;
+        if self.limit() <= sequence {
+            return Ok(None);
         }
+        self.load()?;
+        self.next += 1;
+        let own = lock(&named.exceptions).get(sequence).map(|outcome| matches!(outcome, Outcome::Dead(_)));
+        let is_timer = self.batch.get(sequence).is_some_and(Event::is_timer);
+        Ok(Some(match own {
+            Some(true) => Found::Dead,
+            Some(false) => Found::Rejected,
+            None if is_timer || named.withheld_by(sequence).is_some() => Found::Withheld,
+            None => Found::Event,
+        }))
     }
 
-    /// Creates a consumer without a name that reads from this event on.
-    pub(crate) fn reader_at(&self, sequence: Sequence) -> Self {
-        Self::new(Arc::clone(&self.core), Start::At(sequence))
+    /// Makes an event that was read before the last one again, so that it can be rejected or given up on.
+    pub(crate) fn revisit(&mut self, sequence: Sequence) -> Result<(), ConsumeError> {
+        self.next = sequence;
+        self.load()?;
+        self.next += 1;
+        Ok(())
     }
 
     /// Whether the stream is closed and this consumer has read all of it.
@@ -58,23 +55,4 @@ impl Consumer {
         // The first call must come first, or the second could miss the last events.
         self.core.signal.has_ended() && self.limit() <= self.next
     }
-
-    /// Whether the stream's journal can't be written now.
-    pub(crate) fn is_unavailable(&self) -> bool {
-        matches!(*self.core.state(), State::Unavailable(_))
-    }
-
-    pub(crate) fn position_interval(&self) -> Duration {
-        self.core.options.position_interval
-    }
-
-    /// Wakes all threads that wait for a change of the stream.
-    pub(crate) fn wake_others(&self) {
-        self.core.signal.wake();
-    }
-}
-
-fn is_set(stops: &AtomicBool) -> bool {
-    // Relaxed: the flag guards no other data.
-    stops.load(Ordering::Relaxed)
 }

@@ -1,5 +1,7 @@
 //! All named consumers of a stream, with their positions, outcomes and order.
 
+mod counts;
+mod fence;
 mod order;
 pub(crate) mod outcome;
 mod record;
@@ -12,6 +14,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
 
+pub use counts::Counts;
+use fence::Fence;
 use outcome::Exceptions;
 pub use outcome::Outcome;
 use record::Record;
@@ -44,6 +48,9 @@ pub struct ConsumerInfo {
 pub(crate) struct Named {
     pub(crate) name: String,
     directory: PathBuf,
+    fence: Arc<Fence>,
+    /// Held while a supervisor moves the position, so that both are read together.
+    counts: Mutex<Counts>,
     /// Every event below is handled. The value is -1 until the consumer starts.
     position: AtomicI64,
     /// The position that a restart continues from. The value is -1 until the consumer starts.
@@ -64,15 +71,18 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    fn open(consumers: &Path, name: &str, before: Vec<Arc<Self>>) -> Result<Self, Error> {
+    fn open(consumers: &Path, name: &str, before: Vec<Arc<Self>>, fence: &Arc<Fence>) -> Result<Self, Error> {
         let directory = consumers.join(name);
         files::create_directories(&directory)?;
         let (stored, position) = Record::open(&directory.join("position"))?;
+        let counts = stored.counts(position.unwrap_or(0));
         let exceptions = Exceptions::open(&directory.join("outcomes"))?;
         let snapshot = files::read_sequence(&directory.join(SNAPSHOT))?;
         Ok(Self {
             name: name.to_owned(),
             directory,
+            fence: Arc::clone(fence),
+            counts: Mutex::new(counts),
             position: position.unwrap_or(-1).into(),
             stored_position: position.unwrap_or(-1).into(),
             snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
@@ -98,18 +108,65 @@ impl Named {
         self.position.store(position, Ordering::Release);
     }
 
+    /// Returns the position with its counts, or `None` if the consumer has never started.
+    pub(crate) fn counts(&self) -> Option<(Sequence, Counts)> {
+        let counts = lock(&self.counts);
+        self.position().map(|position| (position, counts.fit(position)))
+    }
+
+    /// Moves the position together with its counts.
+    #[inline]
+    pub(crate) fn advance(&self, position: Sequence, counts: Counts) {
+        let mut own = lock(&self.counts);
+        *own = counts;
+        self.move_to(position);
+    }
+
+    /// Records that the consumer rejected an event or gave up on it.
+    pub(crate) fn add_exception(&self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
+        self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
+    }
+
+    /// Returns the outcomes from `from` to the position or to `limit`, up to about `max_bytes`, and the sequence
+    /// at which they end. The counts follow them if that is the position.
+    pub(crate) fn export(
+        &self,
+        from: Sequence,
+        limit: Sequence,
+        max_bytes: usize,
+    ) -> Option<(Vec<u8>, Sequence)> {
+        let (position, counts) = self.counts()?;
+        let (mut records, end) = lock(&self.exceptions).records(from, position.min(limit), max_bytes);
+        if end == position && counts.uncounted < counts.total() {
+            records.extend(outcome::encode_counts(position, &counts));
+        }
+        Some((records, end))
+    }
+
+    /// Takes what [`export`](Self::export) has returned on the leader.
+    pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
+        match self.fence.guard(|| lock(&self.exceptions).replace(from, records))? {
+            Some(counts) => self.advance(position, counts),
+            None => self.move_to(position),
+        }
+        Ok(())
+    }
+
     /// Writes a position so that it survives the end of the process, without waiting for the disk.
     pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
-        lock(&self.stored).write_unsynced(position)
+        let stored = lock(&self.stored);
+        self.fence.guard(|| stored.write_unsynced(position))
     }
 
     /// Syncs the exceptions, and then stores the position above them.
     pub(crate) fn store(&self) -> Result<(), Error> {
-        let Some(position) = self.position() else { return Ok(()) };
         let mut stored = lock(&self.stored);
-        lock(&self.exceptions).sync()?;
-        files::point("position.store");
-        stored.store(position)?;
+        let Some((position, counts)) = self.counts() else { return Ok(()) };
+        self.fence.guard(|| {
+            lock(&self.exceptions).sync()?;
+            files::point("position.store");
+            stored.store(position, &counts)
+        })?;
         // Release: pairs with the Acquire in `needed`, which then also sees every snapshot below the
         // position.
         self.stored_position.store(position, Ordering::Release);
@@ -128,10 +185,15 @@ impl Named {
         Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
     }
 
+    pub(crate) fn snapshot_path(&self) -> PathBuf {
+        self.directory.join(SNAPSHOT)
+    }
+
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
-        files::replace_checksummed(&self.directory.join(SNAPSHOT), &[&next.to_le_bytes(), state].concat())?;
+        let contents = [&next.to_le_bytes(), state].concat();
+        self.fence.guard(|| files::replace_checksummed(&self.snapshot_path(), &contents))?;
         self.snapshot.store(next, Ordering::Relaxed);
         self.saves.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -145,7 +207,7 @@ impl Named {
 
     /// Returns the first event that isn't part of the saved state, and the state.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        let path = self.directory.join(SNAPSHOT);
+        let path = self.snapshot_path();
         let Some(mut contents) = files::read(&path)? else { return Ok(None) };
         let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
             return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
@@ -183,7 +245,7 @@ impl Named {
     pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
         lock(&self.exceptions).forget_from(to)?;
         if self.snapshot().is_some_and(|next| next > to) {
-            files::remove(&self.directory.join(SNAPSHOT))?;
+            files::remove(&self.snapshot_path())?;
             self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
             // A note has no position.
             if self.position().is_some() {
@@ -212,6 +274,7 @@ type ByName = BTreeMap<String, Arc<Named>>;
 #[derive(Debug)]
 pub(crate) struct Consumers {
     directory: PathBuf,
+    pub(crate) fence: Arc<Fence>,
     by_name: RwLock<ByName>,
 }
 
@@ -220,12 +283,13 @@ impl Consumers {
     pub(crate) fn open(stream: &Path, order: Option<&str>) -> Result<Self, Error> {
         let directory = stream.join("consumers");
         files::create_directories(&directory)?;
+        let fence = Arc::new(Fence::take_over(stream));
         let mut by_name = ByName::new();
         // The order lists each consumer after those before it.
         for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
             check_name(&name)?;
             let before = before.iter().map(|before| Arc::clone(&by_name[before])).collect();
-            by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, before)?));
+            by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, before, &fence)?));
         }
         for entry in fs::read_dir(&directory).map_err(Error::io("list", &directory))? {
             let entry = entry.map_err(Error::io("list", &directory))?;
@@ -233,10 +297,10 @@ impl Consumers {
                 && check_name(&name).is_ok()
                 && !by_name.contains_key(&name)
             {
-                by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, Vec::new())?));
+                by_name.insert(name.clone(), Arc::new(Named::open(&directory, &name, Vec::new(), &fence)?));
             }
         }
-        Ok(Self { directory, by_name: RwLock::new(by_name) })
+        Ok(Self { directory, fence, by_name: RwLock::new(by_name) })
     }
 
     /// Returns the consumer with this name, which may be new, and marks it as reading.
@@ -260,7 +324,8 @@ impl Consumers {
         if let Some(consumer) = by_name.get(name) {
             return Ok(Arc::clone(consumer));
         }
-        let consumer = Arc::new(Named::open(&self.directory, name, Vec::new())?);
+        let consumer =
+            Arc::new(self.fence.guard(|| Named::open(&self.directory, name, Vec::new(), &self.fence))?);
         by_name.insert(name.to_owned(), Arc::clone(&consumer));
         Ok(consumer)
     }
@@ -315,7 +380,8 @@ impl Consumers {
         if consumer.is_read() {
             return Err(Error::Taken { name: name.to_owned() });
         }
-        fs::remove_dir_all(&consumer.directory).map_err(Error::io("remove", &consumer.directory))?;
+        let directory = &consumer.directory;
+        self.fence.guard(|| fs::remove_dir_all(directory).map_err(Error::io("remove", directory)))?;
         by_name.remove(name);
         Ok(())
     }

@@ -4,6 +4,8 @@
 //! The file has one record for each exception: the length (4 bytes) and the checksum (4 bytes) of the rest,
 //! the sequence (8 bytes), the kind (1 byte) and the reason. A crash may cut the last record. The consumer
 //! then gets that event again.
+//!
+//! Replicas get the same records, followed by one with the counts. Older versions stop reading at its kind.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
 
+use super::Counts;
 use crate::{Error, files};
 
 /// What a named consumer did with an event.
@@ -33,6 +36,7 @@ pub enum Outcome {
 
 const REJECTED: u8 = 1;
 const DEAD: u8 = 2;
+const COUNTS: u8 = 3;
 
 /// The events of one consumer that it rejected or gave up on.
 #[derive(Debug)]
@@ -62,7 +66,7 @@ impl Exceptions {
         Ok(Self { known, file, path: path.to_owned(), end, is_dirty: false, clean_from: CLEAN_FROM })
     }
 
-    pub(super) fn get(&self, sequence: Sequence) -> Option<&Outcome> {
+    pub(crate) fn get(&self, sequence: Sequence) -> Option<&Outcome> {
         self.known.get(&sequence)
     }
 
@@ -70,7 +74,7 @@ impl Exceptions {
         self.known.is_empty()
     }
 
-    pub(crate) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
+    pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         let record = encode(sequence, &outcome);
         files::write_at(&self.file, &self.path, &record, self.end)?;
         self.end += record.len() as u64;
@@ -109,7 +113,7 @@ impl Exceptions {
 
     /// Returns the stored exceptions of events from `from` to before `to`, up to about `most` bytes, and the
     /// sequence up to which these are all.
-    pub(crate) fn records(&self, from: Sequence, to: Sequence, most: usize) -> (Vec<u8>, Sequence) {
+    pub(super) fn records(&self, from: Sequence, to: Sequence, most: usize) -> (Vec<u8>, Sequence) {
         let mut records = Vec::new();
         for (sequence, outcome) in self.known.range(from..to.max(from)) {
             if records.len() > most {
@@ -120,8 +124,8 @@ impl Exceptions {
         (records, to)
     }
 
-    /// Replaces the exceptions from `from` on by those of another stream.
-    pub(crate) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<(), Error> {
+    /// Replaces the exceptions from `from` on by those of another stream. Returns the counts that follow them.
+    pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         let mut new = BTreeMap::new();
         while let Some((sequence, outcome)) = decode(&mut records) {
             new.insert(sequence, outcome);
@@ -134,7 +138,9 @@ impl Exceptions {
                 self.add(sequence, outcome)?;
             }
         }
-        Ok(())
+        Ok(unframe(records)
+            .filter(|(_, kind, ..)| *kind == COUNTS)
+            .and_then(|(_, _, body, _)| Counts::decode(body)))
     }
 
     /// Syncs all exceptions to the disk. This must happen before a position above them is stored.
@@ -155,10 +161,18 @@ fn encode(sequence: Sequence, outcome: &Outcome) -> Vec<u8> {
             unreachable!("they aren't exceptions of this consumer")
         }
     };
+    frame(sequence, kind, reason.as_bytes())
+}
+
+pub(super) fn encode_counts(position: Sequence, counts: &Counts) -> Vec<u8> {
+    frame(position, COUNTS, &counts.encode())
+}
+
+fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
     let mut record = vec![0; 8];
     record.extend(sequence.to_le_bytes());
     record.push(kind);
-    record.extend(reason.as_bytes());
+    record.extend(body);
     let length = record.len() as u32 - 8;
     record[..4].copy_from_slice(&length.to_le_bytes());
     let checksum = crc32c::crc32c(&record[8..]);
@@ -178,8 +192,8 @@ pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Seque
     }
 }
 
-/// Reads the first record. Returns `None` at the end, or if a crash has cut the record.
-fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
+/// Returns the sequence, kind and body of the first record, and what follows it.
+fn unframe(bytes: &[u8]) -> Option<(Sequence, u8, &[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
     let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -187,15 +201,21 @@ fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
         return None;
     }
     let (sequence, record) = record.split_first_chunk()?;
-    let (kind, reason) = record.split_first()?;
+    let (kind, body) = record.split_first()?;
+    Some((Sequence::from_le_bytes(*sequence), *kind, body, rest))
+}
+
+/// Reads the first exception. Returns `None` at the end, or if a crash has cut the record.
+fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
+    let (sequence, kind, reason, rest) = unframe(bytes)?;
     let reason = String::from_utf8_lossy(reason).into_owned();
-    let outcome = match *kind {
+    let outcome = match kind {
         REJECTED => Outcome::Rejected(reason),
         DEAD => Outcome::Dead(reason),
         _ => return None,
     };
     *bytes = rest;
-    Some((Sequence::from_le_bytes(*sequence), outcome))
+    Some((sequence, outcome))
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //! The file has two records of 24 bytes, each in its own block: a counter, the number, and a checksum of
 //! both. The record with the higher counter is valid. If a write is torn, the other record is still whole.
 //!
+//! Each record is followed by the [`Counts`] for its number, which older versions neither read nor write.
+//!
 //! Behind the older record may stand a third one, with the counter of the newer. It has a later number that
 //! wasn't synced, and survives the end of the process but perhaps not a power failure.
 
@@ -12,9 +14,12 @@ use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
 
+use super::Counts;
 use crate::{Error, files};
 
 const BLOCK: u64 = 4096;
+
+const RECORD_BYTES: u64 = 24;
 
 /// Where the record that isn't synced stands in its block.
 const UNSYNCED_OFFSET_BYTES: u64 = 512;
@@ -42,15 +47,25 @@ impl Record {
         Ok((Self { file, path: path.to_owned(), writes }, sequence))
     }
 
+    /// Returns the newest counts that can belong to this position.
+    pub(super) fn counts(&self, position: Sequence) -> Counts {
+        let read = |block: u64| {
+            let mut bytes = [0; Counts::BYTES];
+            self.file.read_exact_at(&mut bytes, block % 2 * BLOCK + RECORD_BYTES).ok()?;
+            Counts::decode(&bytes).filter(|counts| counts.total() <= position.unsigned_abs())
+        };
+        read(self.writes).or_else(|| read(self.writes + 1)).unwrap_or_default()
+    }
+
     /// Writes a sequence without waiting for the disk.
     pub(super) fn write_unsynced(&self, sequence: Sequence) -> Result<(), Error> {
         files::write_at(&self.file, &self.path, &encode(self.writes, sequence), unsynced_offset(self.writes))
     }
 
     /// Stores a sequence durably.
-    pub(super) fn store(&mut self, sequence: Sequence) -> Result<(), Error> {
+    pub(super) fn store(&mut self, sequence: Sequence, counts: &Counts) -> Result<(), Error> {
         self.writes += 1;
-        let bytes = encode(self.writes, sequence);
+        let bytes = [&encode(self.writes, sequence)[..], &counts.encode()].concat();
         files::write_at(&self.file, &self.path, &bytes, self.writes % 2 * BLOCK)?;
         files::sync(&self.file, &self.path)
     }
@@ -84,13 +99,26 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
         let (mut record, _) = Record::open(&path).expect("opened");
-        record.store(5).expect("stored");
+        record.store(5, &Counts::default()).expect("stored");
         record.write_unsynced(9).expect("written");
         assert_eq!(Record::open(&path).expect("opened").1, Some(9));
         for sequence in [3, 4] {
-            record.store(sequence).expect("stored");
+            record.store(sequence, &Counts::default()).expect("stored");
             assert_eq!(Record::open(&path).expect("opened").1, Some(sequence));
         }
+    }
+
+    #[test]
+    fn counts_survive_and_what_a_version_without_them_handles_is_uncounted() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("position");
+        let (mut record, _) = Record::open(&path).expect("opened");
+        let counts = Counts { passed: 3, dead: 2, ..Counts::default() };
+        record.store(5, &counts).expect("stored");
+        assert_eq!(Record::open(&path).expect("opened").0.counts(5), counts);
+        record.file.write_all_at(&encode(2, 9), 0).expect("written");
+        let (record, position) = Record::open(&path).expect("opened");
+        assert_eq!((position, record.counts(9).fit(9)), (Some(9), Counts { uncounted: 4, ..counts }));
     }
 
     #[test]
@@ -100,7 +128,7 @@ mod tests {
         let (mut record, none) = Record::open(&path).expect("opened");
         assert_eq!(none, None);
         for sequence in [5, 6, 7] {
-            record.store(sequence).expect("stored");
+            record.store(sequence, &Counts::default()).expect("stored");
         }
         assert_eq!(Record::open(&path).expect("opened").1, Some(7));
         record.file.write_all_at(&[1; 10], BLOCK).expect("written");

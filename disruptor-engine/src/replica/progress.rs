@@ -13,7 +13,7 @@ pub struct Progress {
     pub from: Sequence,
     /// The sequence after the last one. The consumer has handled every event below it.
     pub position: Sequence,
-    /// The events of the part that it rejected or gave up on, as the stream stores them.
+    /// The events of the part that it rejected or gave up on, as the stream stores them, and its counts.
     pub outcomes: Vec<u8>,
 }
 

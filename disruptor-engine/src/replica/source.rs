@@ -11,7 +11,6 @@ use disruptor_runtime::Sequence;
 use super::{Batch, NoteWatch, Progress, SavedState};
 use crate::consumer::{Consumer, Start};
 use crate::dead::DeadLetters;
-use crate::lock::lock;
 use crate::registry::Named;
 use crate::{ConsumeError, Error, Stream};
 
@@ -172,8 +171,7 @@ impl Source {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let others = self.consumer.core.consumers.all();
         let progress = |named: &Arc<Named>| {
-            let (outcomes, position) =
-                lock(&named.exceptions).records(0, named.position()?.min(limit), usize::MAX);
+            let (outcomes, position) = named.export(0, limit, usize::MAX)?;
             Some(Progress { consumer: named.name.clone(), from: 0, position, outcomes })
         };
         others.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
@@ -194,7 +192,7 @@ impl Source {
             }
             let from = told.unwrap_or(0).min(position);
             self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
-            let (outcomes, position) = lock(&named.exceptions).records(from, position, most);
+            let Some((outcomes, position)) = named.export(from, limit, most) else { continue };
             self.told.insert(named.name.clone(), position);
             changes.push(Progress { consumer: named.name.clone(), from, position, outcomes });
         }

@@ -102,9 +102,7 @@ impl Replica {
     /// Returns an [`Error`] if it can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let consumer = self.core.consumers.get_or_add(&progress.consumer)?;
-        lock(&consumer.exceptions).replace(progress.from, &progress.outcomes)?;
-        consumer.move_to(progress.position);
-        Ok(())
+        consumer.import(progress.from, progress.position, &progress.outcomes)
     }
 
     /// Saves the state of a consumer of the leading stream.

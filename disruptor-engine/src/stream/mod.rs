@@ -174,6 +174,19 @@ impl StreamCore {
         self.is_standby.load(Ordering::Relaxed)
     }
 
+    /// Returns the sequence that the next event gets.
+    pub(crate) fn next_sequence(&self) -> Sequence {
+        match &*self.state() {
+            State::Open(ring) => ring.next_sequence(),
+            State::Unavailable(_) | State::Closed => self.signal.committed(),
+        }
+    }
+
+    /// Whether the journal can't be written now.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        matches!(*self.state(), State::Unavailable(_))
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         matches!(*self.state(), State::Closed)
     }
@@ -202,6 +215,8 @@ struct Owner {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.core.close();
+        // A consumer that outlives the stream must not keep the dead letters locked.
+        drop(lock(&self.core.dead).take());
         let own = thread::current().id();
         for thread in lock(&self.threads).drain(..) {
             if thread.thread().id() != own {
@@ -294,10 +309,7 @@ impl Stream {
     /// wait for the disk.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
-        match &*self.core.state() {
-            State::Open(ring) => ring.next_sequence(),
-            State::Unavailable(_) | State::Closed => self.committed(),
-        }
+        self.core.next_sequence()
     }
 
     /// Returns the sequence of the first event that the stream still has.

@@ -12,9 +12,10 @@ use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
+use crate::lock::lock;
 use crate::registry::Outcome;
 use crate::room::{unless_full, wait_for_room};
-use crate::stream::{Slot, State, StreamCore, lock};
+use crate::stream::{Slot, State, StreamCore};
 use crate::{CommitError, Message, PublishError};
 
 /// Publishes events to a stream, in the order of its calls. Each thread needs its own; clone

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_runtime::Sequence;
 
 use crate::envelope::Event;
-use crate::stream::{StreamCore, lock, wait};
+use crate::lock::lock;
+use crate::stream::{StreamCore, wait};
 use crate::{Error, Message, Publisher, files};
 
 /// The file is written again after this many events, but not sooner than after [`SAVE_PAUSE`]. Opening the

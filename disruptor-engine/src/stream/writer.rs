@@ -255,6 +255,7 @@ impl StreamCore {
 
     /// Stops taking events. Those that are published are still committed.
     pub(super) fn close(&self) {
+        self.consumers.fence.close();
         let before = std::mem::replace(&mut *self.state(), State::Closed);
         if let State::Open(ring) = before {
             ring.monitor.drain();

@@ -1,6 +1,34 @@
-//! What runs durable agents and the stages of a server.
+//! The supervisor that runs durable agents and the stages of a server.
+//!
+//! A [`Supervisor`] feeds a [`Task`] from a named [`Consumer`](crate::Consumer). It keeps these rules:
+//!
+//! - Every event before the position is [counted](Counts), and the counts are stored with the position.
+//! - A position is stored only after the task's effects are durable, and a snapshot only after its position.
+//! - A task with state resumes from its snapshot, or replays the log. What it can't load or decode
+//!   [halts](Failure::Halt) it, and is never skipped.
+//! - Failures are retried as one [`Retry`] policy says, which agents in memory share.
+//!
+//! Most programs use [`Engine`](crate::Engine) instead, and need only [`Backoff`] and [`Status`] from here.
 
+mod batch;
+mod checkpoint;
+mod latency;
+mod progress;
 mod retry;
+mod status;
+mod supervisor;
+mod task;
+mod usage;
+
+pub use latency::{Latency, LatencyHistogram};
+pub use progress::Progress;
+pub(crate) use retry::catch;
+pub use retry::{Failure, Retry};
+pub use status::{AgentState, Status};
+pub use supervisor::{Step, Supervisor};
+pub use task::{Plan, Taken, Task};
+pub(crate) use usage::ThreadFiles;
+pub use usage::{ProcessUsage, ThreadUsage};
 
 pub use crate::backoff::Backoff;
-pub use retry::Failure;
+pub use crate::registry::Counts;

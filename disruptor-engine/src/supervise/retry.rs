@@ -1,6 +1,16 @@
 //! The retry policy: when to try again, and when to give up on an event.
 
+use std::fmt::Display;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
+
+use disruptor_journal::BoxError;
+use disruptor_runtime::Sequence;
+
+use crate::backoff::Backoff;
+
+/// The longest delay before a retry, whatever is asked for.
+const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Why events can't be handled now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,6 +24,8 @@ pub enum Failure {
     Wait(String),
     /// What was done since the position was stored may be lost. The task restarts at that position.
     Rewind(String),
+    /// Somebody must intervene, as the text says. Until then, this is retried like [`Wait`](Self::Wait).
+    Halt(String),
     /// The inner failure, with the shortest delay before the retry.
     RetryAfter(Duration, Box<Self>),
 }
@@ -29,8 +41,85 @@ impl Failure {
     #[must_use]
     pub fn reason(&self) -> &str {
         match self {
-            Self::Event(reason) | Self::Attempt(reason) | Self::Wait(reason) | Self::Rewind(reason) => reason,
+            Self::Event(reason)
+            | Self::Attempt(reason)
+            | Self::Wait(reason)
+            | Self::Rewind(reason)
+            | Self::Halt(reason) => reason,
             Self::RetryAfter(_, failure) => failure.reason(),
         }
+    }
+
+    /// Returns the failure without its delay.
+    pub(super) fn cause(&self) -> &Self {
+        if let Self::RetryAfter(_, failure) = self { failure.cause() } else { self }
+    }
+
+    pub(super) fn min_delay(&self) -> Duration {
+        if let Self::RetryAfter(delay, _) = self { MAX_DELAY.min(*delay) } else { Duration::ZERO }
+    }
+
+    pub(super) fn blames_event(&self) -> bool {
+        matches!(self.cause(), Self::Event(_) | Self::Attempt(_))
+    }
+
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(self.cause(), Self::Event(_))
+    }
+}
+
+/// Makes an error of the stream a reason to wait.
+pub(super) fn wait(error: impl Display) -> Failure {
+    Failure::Wait(error.to_string())
+}
+
+/// Runs the user's code, and returns the text of its error or panic.
+#[inline]
+pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BoxError>) -> Result<T, String> {
+    match catch_unwind(AssertUnwindSafe(run)) {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(panic) => {
+            let text = panic.downcast_ref::<&str>().copied();
+            let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+            Err(format!("panic: {}", text.unwrap_or("no message")))
+        }
+    }
+}
+
+/// How often an event is attempted, and how long to wait in between.
+#[derive(Clone, Debug)]
+pub struct Retry {
+    attempts: u32,
+    backoff: Backoff,
+    /// The event that failed last, and how often.
+    failing: (Sequence, u32),
+}
+
+impl Retry {
+    /// Creates a policy that gives up on an event after this many attempts. The backoff starts again after
+    /// each success and each dead letter.
+    #[must_use]
+    pub fn new(attempts: u32, backoff: Backoff) -> Self {
+        Self { attempts, backoff, failing: (-1, 0) }
+    }
+
+    /// Counts a failure at an event. Returns whether the event becomes a dead letter.
+    pub(crate) fn gives_up(&mut self, failure: &Failure, event: Sequence) -> bool {
+        if !failure.blames_event() {
+            return false;
+        }
+        let before = if self.failing.0 == event { self.failing.1 } else { 0 };
+        self.failing = (event, before.saturating_add(1));
+        failure.is_permanent() || self.failing.1 >= self.attempts
+    }
+
+    /// Returns how long to wait before the next attempt.
+    pub(crate) fn delay(&mut self, failure: &Failure) -> Duration {
+        self.backoff.next_delay().clamp(failure.min_delay(), MAX_DELAY)
+    }
+
+    #[inline]
+    pub(crate) fn reset(&mut self) {
+        self.backoff.reset();
     }
 }

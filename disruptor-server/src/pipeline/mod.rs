@@ -29,6 +29,7 @@ use disruptor_api::{self as api, build};
 pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, TopologyStage};
 use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
+use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files};
 
@@ -37,8 +38,8 @@ pub use examples::{Difference, ExampleResult};
 use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
 pub use released::try_examples;
+pub(crate) use running::Latency;
 use running::Stages;
-pub(crate) use worker::Latency;
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
@@ -51,7 +52,7 @@ pub use crate::released::{
 pub use crate::stages::view::Reader;
 use crate::stages::view::{Passage, PureStage, View};
 use crate::stages::{self, Membership};
-pub use crate::stages::{Allowed, Stage, Verdict};
+pub use crate::stages::{Allowed, Stage, Verdict, replayed};
 pub(crate) use crate::stages::{Delivery, Relay, check_together};
 use crate::util::lock;
 
@@ -313,7 +314,12 @@ impl Pipeline {
 
     /// Returns how long each stage's events have taken since the last call, in the order of the status.
     pub(crate) fn take_latencies(&self) -> Vec<Option<Latency>> {
-        self.stages.take_latencies()
+        self.stages.take_latencies(self.supervised())
+    }
+
+    /// Returns the supervisor's status of each stage, in the order of the [report](Self::report).
+    pub(crate) fn supervised(&self) -> Vec<Status> {
+        self.stages.supervised(&self.stream)
     }
 
     /// Returns the stages and their order.

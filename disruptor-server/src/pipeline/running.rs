@@ -1,23 +1,32 @@
 //! The threads of a pipeline's stages: starts, stops and describes them.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, StageStatus, build};
-use disruptor_engine::{Start, Stopper, Stream};
+use disruptor_api::{Definition, StageCounts, StageStatus, build};
+use disruptor_engine::supervise::{AgentState, Counts, LatencyHistogram, Progress, Status};
+use disruptor_engine::{BoxError, Start, Stopper, Stream};
 
 use super::flow::{JOURNAL, REPLICATE};
-use super::worker::{Latency, Progress, Worker};
+use super::worker::Worker;
 use super::{Plan, StageKinds};
 use crate::stages::handler::Recipe;
 use crate::stages::view::View;
 use crate::stages::{self, Context};
+use crate::util::lock;
 
 /// The time between two looks at stages that are stopping.
 const LOOK: Duration = Duration::from_millis(2);
+
+/// How long events took from their publication until a stage had handled them, in seconds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Latency {
+    pub(crate) p50: f64,
+    pub(crate) p99: f64,
+}
 
 /// All stages of a pipeline.
 #[derive(Debug)]
@@ -34,42 +43,65 @@ struct Stage {
     recipe: Recipe,
     /// The filters and maps before the stage.
     view: View,
-    running: Mutex<Option<Running>>,
+    /// Locked while its thread decides to end, and while it is started again.
+    running: Arc<Mutex<Running>>,
+    earlier: Mutex<LatencyHistogram>,
 }
 
-/// A stage that was started.
+/// The last run of a stage.
 #[derive(Debug)]
 struct Running {
-    stopper: Stopper,
+    /// `None` if the stage was never started.
+    stopper: Option<Stopper>,
     progress: Arc<Progress>,
+    has_thread: bool,
+}
+
+impl Running {
+    fn without_thread(name: &str, stopper: Option<Stopper>) -> Self {
+        let progress = Arc::new(Progress::new(name));
+        progress.set_state(AgentState::Stopped);
+        Self { stopper, progress, has_thread: false }
+    }
 }
 
 impl Stage {
-    fn running(&self) -> MutexGuard<'_, Option<Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts the stage, unless it runs. One that is stuck goes on when it can.
-    fn start(&self, stream: &Stream) -> Result<(), String> {
-        let mut running = self.running();
-        if let Some(running) = &*running {
-            let has_ended = running.progress.has_ended();
-            if !*has_ended {
-                running.stopper.resume();
-                return Ok(());
-            }
+    fn start(&self, stream: &Stream) {
+        let mut running = lock(&self.running);
+        if running.has_thread {
+            running.stopper.iter().for_each(Stopper::resume);
+            return;
         }
-        let consumer = stream.named(&self.name, Start::First).map_err(|error| error.to_string())?;
-        let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::default()));
-        let worker = Worker::new(self.recipe.clone(), consumer, self.view.clone(), Arc::clone(&progress));
-        let thread = thread::Builder::new().name(self.name.clone());
-        thread.spawn(move || worker.run()).map_err(|error| error.to_string())?;
-        *running = Some(Running { stopper, progress });
-        Ok(())
+        *running = self.spawn(stream).unwrap_or_else(|error| {
+            // The status shows it, and the other stages run.
+            let failed = Running::without_thread(&self.name, Some(stream.consumer(Start::Live).stopper()));
+            failed.progress.set_error(error.to_string());
+            failed
+        });
     }
 
-    fn is_busy(&self) -> bool {
-        self.running().as_ref().is_some_and(|running| !*running.progress.has_ended())
+    fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
+        let consumer = stream.named(&self.name, Start::First)?;
+        let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::new(&self.name)));
+        let mut supervisor =
+            Worker::supervised(&self.name, self.recipe.clone(), self.view.clone(), consumer, &progress);
+        let shared = Arc::clone(&self.running);
+        thread::Builder::new().name(self.name.clone()).spawn(move || {
+            loop {
+                supervisor.run();
+                let mut running = lock(&shared);
+                // The stage may have been started again since it saw that it should stop.
+                if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || supervisor.has_ended() {
+                    // This frees the name for the next thread, also if dropping a custom stage panics.
+                    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
+                    running.progress.set_state(AgentState::Stopped);
+                    running.has_thread = false;
+                    return;
+                }
+            }
+        })?;
+        Ok(Running { stopper: Some(stopper), progress, has_thread: true })
     }
 }
 
@@ -94,7 +126,8 @@ impl Stages {
                 pure: plan.pure.get(name),
             }),
             view: plan.view(name, false),
-            running: Mutex::new(None),
+            running: Arc::new(Mutex::new(Running::without_thread(name, None))),
+            earlier: Mutex::default(),
         };
         // The cluster runs this one.
         let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
@@ -102,26 +135,17 @@ impl Stages {
     }
 
     pub(super) fn start(&self, stream: &Stream) {
-        for stage in &self.stages {
-            if let Err(error) = stage.start(stream) {
-                // The status shows it, and the other stages run.
-                let progress = Arc::new(Progress::failed(error));
-                let stopper = stream.consumer(Start::Live).stopper();
-                *stage.running() = Some(Running { stopper, progress });
-            }
-        }
+        self.stages.iter().for_each(|stage| stage.start(stream));
     }
 
     /// Stops all stages, and returns the names of those that are busy after `limit`.
     pub(super) fn stop(&self, limit: Duration) -> Vec<String> {
         for stage in &self.stages {
-            if let Some(running) = &*stage.running() {
-                running.stopper.stop();
-            }
+            lock(&stage.running).stopper.iter().for_each(Stopper::stop);
         }
         let deadline = Instant::now() + limit;
         loop {
-            let busy: Vec<_> = self.stages.iter().filter(|stage| stage.is_busy()).collect();
+            let busy: Vec<_> = self.stages.iter().filter(|stage| lock(&stage.running).has_thread).collect();
             if busy.is_empty() || Instant::now() >= deadline {
                 return busy.into_iter().map(|stage| stage.name.clone()).collect();
             }
@@ -133,45 +157,51 @@ impl Stages {
     pub(super) fn is_stopped(&self) -> Option<bool> {
         let mut is_stopped = !self.stages.is_empty();
         for stage in &self.stages {
-            is_stopped &= stage.running().as_ref()?.stopper.is_stopped();
+            is_stopped &= lock(&stage.running).stopper.as_ref()?.is_stopped();
         }
         Some(is_stopped)
     }
 
+    pub(super) fn supervised(&self, stream: &Stream) -> Vec<Status> {
+        let progress = |stage: &Stage| Arc::clone(&lock(&stage.running).progress);
+        self.stages.iter().map(|stage| progress(stage).status(stream)).collect()
+    }
+
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {
-        let (committed, consumers) = (stream.committed().unsigned_abs(), stream.consumers());
-        let position = |name: &str| {
-            let consumer = consumers.iter().find(|consumer| consumer.name == name);
+        let (statuses, consumers) = (self.supervised(stream), stream.consumers());
+        let committed = stream.committed().unsigned_abs();
+        let position = |name: &String| {
+            let consumer = consumers.iter().find(|consumer| consumer.name == *name);
             consumer.map_or(0, |consumer| consumer.position.unsigned_abs())
         };
-        let status = |stage: &Stage| {
-            let (before, own) = (stage.after.iter().filter(|name| *name != JOURNAL), position(&stage.name));
-            let ready = before.map(|name| position(name)).min().unwrap_or(committed);
-            let running = stage.running();
-            let progress = running.as_ref().map(|running| &running.progress);
-            let count = |count: fn(&Progress) -> &std::sync::atomic::AtomicU64| {
-                progress.map_or(0, |progress| count(progress).load(Ordering::Relaxed))
-            };
+        let describe = |(stage, status): (&Stage, Status)| {
+            let ready = stage.after.iter().filter(|name| *name != JOURNAL).map(position).min();
+            let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = status.counts;
             build!(StageStatus {
-                name: stage.name.clone(),
+                name: status.name,
                 kind: stage.kind.clone(),
-                position: own,
-                lag: committed.saturating_sub(own),
-                waiting: ready.saturating_sub(own),
-                handled: count(|progress| &progress.handled),
-                withheld: count(|progress| &progress.withheld),
-                failed: count(|progress| &progress.failed),
-                last_error: progress.and_then(|progress| progress.last_error()),
-                latency: progress.and_then(|progress| progress.latency()).map(|time| time.as_secs_f64()),
-                busy_for: progress.and_then(|progress| progress.busy_for()).map(|time| time.as_secs_f64()),
+                position: status.position,
+                counts: build!(StageCounts { passed, filtered, rejected, dead, expired, uncounted }),
+                lag: committed.saturating_sub(status.position),
+                waiting: ready.unwrap_or(committed).saturating_sub(status.position),
+                handled: status.handled,
+                withheld: status.withheld,
+                failed: status.dead,
+                last_error: status.last_error,
+                latency: status.last_latency.map(|time| time.as_secs_f64()),
+                busy_for: status.busy_for.map(|time| time.as_secs_f64()),
             })
         };
-        self.stages.iter().map(status).collect()
+        self.stages.iter().zip(statuses).map(describe).collect()
     }
 
     /// Returns how long each stage's events have taken since the last call, in the order of the stages.
-    pub(super) fn take_latencies(&self) -> Vec<Option<Latency>> {
-        let take = |stage: &Stage| stage.running().as_ref()?.progress.take_latency();
-        self.stages.iter().map(take).collect()
+    pub(super) fn take_latencies(&self, statuses: Vec<Status>) -> Vec<Option<Latency>> {
+        let take = |(stage, status): (&Stage, Status)| {
+            let earlier = std::mem::replace(&mut *lock(&stage.earlier), status.histogram.clone());
+            let latency = status.histogram.since(&earlier).summary()?;
+            Some(Latency { p50: latency.p50.as_secs_f64(), p99: latency.p99.as_secs_f64() })
+        };
+        self.stages.iter().zip(statuses).map(take).collect()
     }
 }

@@ -10,16 +10,83 @@ use disruptor_engine::{BoxError, Event};
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Kind};
 
-/// A stage of the user's own. The server creates it on a thread of its own, and again after a panic.
+/// A custom stage. The server creates it on a thread of its own, at the start and after a panic.
 ///
-/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`.
+/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. What it keeps in its variables is lost
+/// each time, unless it is [`replayed`].
+///
+/// A stage with state implements [`save`](Self::save) and [`load`](Self::load). After an error, a panic, a
+/// restart or a failover, the server creates it again, loads its last snapshot, and replays the events since.
+/// So the same events must lead to the same state, and side effects may be repeated.
+///
+/// ```
+/// use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
+///
+/// /// Rejects every order after the first 1,000.
+/// #[derive(Default)]
+/// struct Limit(u64);
+///
+/// impl Stage for Limit {
+///     fn handle(&mut self, _: &Event<'_>) -> Result<Verdict, BoxError> {
+///         self.0 += 1;
+///         Ok(if self.0 <= 1_000 { Verdict::Pass } else { Verdict::Reject("over the limit".to_owned()) })
+///     }
+///
+///     fn save(&self) -> Option<Vec<u8>> {
+///         Some(self.0.to_le_bytes().to_vec())
+///     }
+///
+///     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+///         self.0 = u64::from_le_bytes(snapshot.try_into()?);
+///         Ok(())
+///     }
+/// }
+/// ```
 pub trait Stage: Send {
-    /// Handles an event. It has the data that the maps before this stage have given it.
+    /// Handles an event. It has the data that the upstream maps have given it.
     ///
     /// # Errors
-    /// After an error, the event comes again, up to five times. Then it becomes a
+    /// After an error, the event is retried. After five attempts, it becomes a
     /// [dead letter](disruptor_engine::Stream::dead_letters).
     fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError>;
+
+    /// Returns a snapshot of the state after all events so far, or `None` if the stage takes no snapshots.
+    fn save(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Restores a snapshot that [`save`](Self::save) returned, perhaps in an earlier build.
+    ///
+    /// # Errors
+    /// An error halts the stage, and its status names the way out.
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        let _ = snapshot;
+        Err("the stage has a snapshot, so it must implement `load`".into())
+    }
+
+    /// Whether the stage has state. Without snapshots, each start replays all events to rebuild it.
+    fn has_state(&self) -> bool {
+        self.save().is_some()
+    }
+}
+
+/// Gives a stage its state back by replaying all events, whenever it is created. This needs no
+/// [`save`](Stage::save), but takes longer as the pipeline grows, and halts the stage once retention has removed
+/// an event.
+pub fn replayed(stage: impl Stage) -> impl Stage {
+    struct Replayed<S>(S);
+
+    impl<S: Stage> Stage for Replayed<S> {
+        fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError> {
+            self.0.handle(event)
+        }
+
+        fn has_state(&self) -> bool {
+            true
+        }
+    }
+
+    Replayed(stage)
 }
 
 impl<F: FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for F {
@@ -119,5 +186,17 @@ impl Handler for Own {
             Ok(Verdict::Reject(reason)) => Ok(Taken::Rejected(reason)),
             Err(error) => Err(Failure::Attempt(error.to_string())),
         }
+    }
+
+    fn has_state(&self) -> bool {
+        self.0.has_state()
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        self.0.save()
+    }
+
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0.load(snapshot)
     }
 }

@@ -4,18 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use disruptor_engine::supervise::Failure;
-use disruptor_engine::{Event, Outcome, Sequence};
-
-/// What a stage decides about an event.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
-    Passed,
-    /// Later stages don't get it. They find that out by applying the same filter.
-    Stopped,
-    /// Later stages don't get it, for this reason, which is stored.
-    Rejected(String),
-}
+pub(crate) use disruptor_engine::supervise::{Failure, Taken};
+use disruptor_engine::{BoxError, Event, Outcome, Sequence};
 
 /// A stage that handles events in batches.
 pub(crate) trait Handler: Send {
@@ -58,6 +48,21 @@ pub(crate) trait Handler: Send {
 
     /// Does what is due when the position is stored.
     fn stored(&mut self) {}
+
+    /// Whether a new handler must get the state of the last one, from a snapshot or by a replay.
+    fn has_state(&self) -> bool {
+        false
+    }
+
+    /// Returns a snapshot of the state, if the handler can take one.
+    fn save(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Restores a snapshot.
+    fn load(&mut self, _snapshot: &[u8]) -> Result<(), BoxError> {
+        Err("this kind of stage has no state".into())
+    }
 }
 
 /// How a stage is created and repeated.

@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use check::Check;
 pub(crate) use custom::Registry;
-pub use custom::{Stage, Verdict};
+pub use custom::{Stage, Verdict, replayed};
 pub(crate) use deliveries::Delivery;
 use disruptor_api::{Definition, Problem, Secret, StageDefinition};
 use disruptor_engine::Stream;

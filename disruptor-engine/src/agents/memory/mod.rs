@@ -16,8 +16,9 @@ pub(super) use supervisor::{End, Place, handle_messages, run};
 
 use super::MessageType;
 use super::control::Control;
-use super::status::Shared;
+use super::shared::Shared;
 use crate::lock::lock;
+use crate::supervise::AgentState;
 use crate::{Error, PublishError, Receipt};
 
 /// The ring of an engine in memory.
@@ -90,8 +91,7 @@ impl<M: MessageType> Ring<M> {
         let published = self.monitor.published();
         let is_done = |agent: &Shared| {
             let progress = self.monitor.stage(&agent.name);
-            agent.is_paused()
-                || agent.has_ended()
+            matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped)
                 || progress.is_none_or(|it| it.backlog == 0) && agent.outbox() == 0
         };
         // An agent that had nothing to do may have got a message from another one since.

@@ -1,9 +1,8 @@
 //! The thread of an agent in memory: gives it messages from the ring, and creates it anew when it fails.
 
 use std::ops::ControlFlow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::BoxError;
 use disruptor_runtime::{Poll, PollError, Sequence};
@@ -11,12 +10,12 @@ use disruptor_runtime::{Poll, PollError, Sequence};
 use super::super::MessageType;
 use super::super::agent::{Agent, Context};
 use super::super::control::Control;
-use super::super::failures::{Failures, text_of};
 use super::super::options::AgentOptions;
 use super::super::output::Output;
 use super::super::routing::Route;
-use super::super::status::Shared;
+use super::super::shared::Shared;
 use super::{AgentPoller, Notes};
+use crate::supervise::{AgentState, Progress, catch};
 
 /// The number of messages that an agent handles at most before it reports its progress.
 const BATCH: usize = 1_024;
@@ -56,31 +55,31 @@ pub(crate) enum End {
 pub(crate) fn run<M: MessageType>(mut place: Place<M>, mut poller: AgentPoller<M>) {
     let options = Arc::clone(&place.options);
     let shared = Arc::clone(&place.shared);
-    let mut failures = Failures::new(&options);
+    let (progress, mut retry) = (&shared.progress, options.retry());
     while !shared.stops() {
-        let handle = || options.factory.handle_in_memory(&mut place, &mut poller);
-        let reason = match catch_unwind(AssertUnwindSafe(handle)) {
-            Ok(Ok(End::Stop)) => break,
-            Ok(Ok(End::Reload)) => continue,
-            Ok(Err(error)) => error.to_string(),
-            Err(panic) => text_of(&*panic),
+        let handled = progress.handled();
+        let reason = match catch(|| options.factory.handle_in_memory(&mut place, &mut poller)) {
+            Ok(End::Stop) => break,
+            Ok(End::Reload) => continue,
+            Err(reason) => reason,
         };
-        place.output.fail();
-        shared.fail(reason.clone());
-        let is_excused = std::mem::take(&mut place.output.is_excused);
-        if let Some(message) = shared.end_message()
-            && !is_excused
-            && failures.count(message, &options)
-        {
+        let (message, failure) = (progress.message(), place.output.fail(reason.clone()));
+        progress.fail(reason.clone(), false);
+        if let Some(message) = message.filter(|message| retry.gives_up(&failure, *message)) {
             shared.give_up(message, place.ring);
             place.dead = Some((message, reason));
+            retry.reset();
+        } else {
+            if progress.handled() != handled {
+                retry.reset();
+            }
+            progress.wait(retry.delay(&failure), |_| shared.stops());
         }
-        shared.pause(failures.pause(shared.handled(), &options));
-        shared.restart();
+        progress.restart();
     }
     // Later agents no longer wait for this one, and get what it hasn't handled.
     drop(poller);
-    shared.end();
+    progress.set_state(AgentState::Stopped);
 }
 
 /// Gives messages to a new agent until it fails or should stop.
@@ -109,7 +108,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             control: None,
             begun: 0,
             next_note: 0,
-            handled: Handled { shared: &shared, count: 0 },
+            handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
         };
         let polled = poller.take(BATCH).poll(batch.deliver(is_simple));
         let control = batch.control;
@@ -129,7 +128,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             Err(PollError::Failed { error, .. }) => return Err(error),
             Err(_) => return Ok(End::Stop),
         }
-        shared.end_batch();
+        shared.progress.end_batch();
         place.route.settle();
         match control {
             Some((pause, Control::Pause)) => shared.wait_for_resume(pause),
@@ -182,9 +181,9 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
 
     #[inline(always)]
     fn handle(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
-        self.handled.shared.begin_message(sequence);
+        self.handled.progress.begin_message(sequence);
         let mut context = Context::in_memory(sequence, &self.place.notes, &mut self.place.output);
-        context.trace(&self.handled.shared.name, |context| self.agent.handle(message, context))?;
+        context.trace(self.handled.name, |context| self.agent.handle(message, context))?;
         self.handled.count += 1;
         Ok(())
     }
@@ -194,7 +193,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         const NEXT: ControlFlow<()> = ControlFlow::Continue(());
         if self.begun == 0 {
-            self.begun = self.handled.shared.begin_batch();
+            self.begun = self.handled.progress.begin_batch(Instant::now());
         }
         let Place { options, route, before, notes, dead, .. } = &mut *self.place;
         // The notes on all messages of the batch are visible by now.
@@ -207,7 +206,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
             return Ok(ControlFlow::Break(()));
         }
         if let Some(age) = notes.age(sequence, self.begun) {
-            self.handled.shared.measure(age);
+            self.handled.progress.measure(age, 1);
         }
         if is_dead(dead, sequence, message, options)
             || before.iter().any(|before| before.gave_up_on(sequence))
@@ -243,12 +242,13 @@ fn is_dead<M: MessageType>(
 
 /// Counts the messages of a batch, also if it ends with a panic.
 struct Handled<'a> {
-    shared: &'a Shared,
+    name: &'a str,
+    progress: &'a Progress,
     count: u64,
 }
 
 impl Drop for Handled<'_> {
     fn drop(&mut self) {
-        self.shared.add_handled(self.count);
+        self.progress.add(self.count, 0);
     }
 }

@@ -32,11 +32,11 @@ pub struct ProcessUsage {
 
 /// The files in which Linux describes a thread.
 #[derive(Debug, Default)]
-pub(super) struct ThreadFiles(OnceLock<PathBuf>);
+pub(crate) struct ThreadFiles(OnceLock<PathBuf>);
 
 impl ThreadFiles {
     /// Remembers the present thread.
-    pub(super) fn begin(&self) {
+    pub(crate) fn begin(&self) {
         // The link leads to `PID/task/TID`.
         if let Ok(thread) = fs::read_link("/proc/thread-self") {
             let _ = self.0.set(Path::new("/proc").join(thread));
@@ -44,7 +44,7 @@ impl ThreadFiles {
     }
 
     /// Returns what the thread has used, or `None` if it has ended or the system doesn't tell.
-    pub(super) fn read(&self) -> Option<ThreadUsage> {
+    pub(crate) fn read(&self) -> Option<ThreadUsage> {
         let files = self.0.get()?;
         let status = fs::read_to_string(files.join("status")).ok()?;
         Some(ThreadUsage {
@@ -57,7 +57,7 @@ impl ThreadFiles {
 
 impl ProcessUsage {
     /// Returns what this process uses, or `None` if the system doesn't tell.
-    pub(super) fn now() -> Option<Self> {
+    pub(crate) fn now() -> Option<Self> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let threads = fs::read_dir("/proc/self/task").ok()?.flatten();
         // The kernel adds up `/proc/self/schedstat` for the first thread only.

@@ -1,0 +1,174 @@
+//! What an agent's thread and the engine tell each other, besides its progress.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::{Monitor, Sequence};
+
+use crate::consumer::Stopper;
+use crate::lock::lock;
+use crate::stream::StreamCore;
+use crate::supervise::{AgentState, Latency, LatencyHistogram, Progress, Status, ThreadFiles};
+
+/// How long a latency counts as recent, at least.
+const RECENT: Duration = Duration::from_secs(10);
+
+/// Finds out how far agents are behind.
+#[derive(Clone)]
+pub(super) enum Lags {
+    Memory(Monitor),
+    Durable(Arc<StreamCore>),
+}
+
+impl Lags {
+    /// Returns the status of each agent.
+    pub(super) fn statuses(&self, agents: &[Arc<Shared>]) -> Vec<Status> {
+        let status = |agent: &Arc<Shared>| match self {
+            Self::Memory(monitor) => {
+                let backlog = monitor.stage(&agent.name).map_or(0, |stage| stage.backlog as Sequence);
+                let end = monitor.published().max(backlog);
+                agent.complete(agent.progress.status_at(end - backlog, end))
+            }
+            Self::Durable(core) => agent.complete(agent.progress.status_in(core)),
+        };
+        agents.iter().map(status).collect()
+    }
+}
+
+/// Shared by an agent's thread and the engine.
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// The name of the worker. An agent without workers is its own.
+    pub(super) name: String,
+    /// The name of the agent that it belongs to.
+    pub(super) agent: String,
+    pub(super) progress: Arc<Progress>,
+    pub(super) thread: ThreadFiles,
+    stops: AtomicBool,
+    /// Stops the supervisor of a durable agent.
+    stopper: Option<Stopper>,
+    /// In memory, a pause before this sequence is over.
+    resumed: AtomicI64,
+    dropped: AtomicU64,
+    outbox: AtomicUsize,
+    /// In memory, the last messages that the agent gave up on.
+    last_dead: Mutex<BTreeSet<Sequence>>,
+    /// The message at the last look, and when it was first seen.
+    last_look: Mutex<(Sequence, Instant)>,
+    /// The latencies that aren't recent, and when they were taken.
+    earlier: Mutex<(LatencyHistogram, Instant)>,
+}
+
+// All orderings here are Relaxed: each value is read alone.
+impl Shared {
+    pub(super) fn new(name: &str, agent: &str, started: Instant, stopper: Option<Stopper>) -> Self {
+        Self {
+            name: name.to_owned(),
+            agent: agent.to_owned(),
+            progress: Arc::new(Progress::since(name, started)),
+            thread: ThreadFiles::default(),
+            stops: AtomicBool::new(false),
+            stopper,
+            resumed: AtomicI64::new(0),
+            dropped: AtomicU64::new(0),
+            outbox: AtomicUsize::new(0),
+            last_dead: Mutex::default(),
+            last_look: Mutex::new((-1, Instant::now())),
+            earlier: Mutex::new((LatencyHistogram::default(), started)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn stops(&self) -> bool {
+        self.stops.load(Ordering::Relaxed)
+    }
+
+    /// Tells the agent to stop. In memory, this doesn't wake one that waits for a message.
+    pub(super) fn stop(&self) {
+        self.stops.store(true, Ordering::Relaxed);
+        self.stopper.iter().for_each(Stopper::stop);
+        self.progress.wake();
+    }
+
+    /// Returns the latencies of at most the last 20 seconds.
+    pub(super) fn recent_latency(&self, all: &LatencyHistogram) -> Option<Latency> {
+        let mut earlier = lock(&self.earlier);
+        let latency = all.since(&earlier.0).summary();
+        if earlier.1.elapsed() >= RECENT {
+            *earlier = (all.clone(), Instant::now());
+        }
+        latency
+    }
+
+    pub(super) fn set_outbox(&self, messages: usize) {
+        self.outbox.store(messages, Ordering::Relaxed);
+    }
+
+    pub(super) fn outbox(&self) -> usize {
+        self.outbox.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn drop_message(&self) {
+        self.dropped.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// In memory, keeps later agents from getting this message. They are at most `ring` messages behind.
+    pub(super) fn give_up(&self, message: Sequence, ring: usize) {
+        let mut last_dead = lock(&self.last_dead);
+        *last_dead = last_dead.split_off(&(message - ring as Sequence));
+        last_dead.insert(message);
+        drop(last_dead);
+        self.progress.count_dead();
+    }
+
+    /// Whether the agent gave up on this message, in memory. Call this only once the agent has passed it: the
+    /// ring's progress then makes the count visible.
+    #[inline]
+    pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
+        self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)
+    }
+
+    /// In memory, waits from a pause until [`resume`](Self::resume) ends it, or until the agent should stop.
+    pub(super) fn wait_for_resume(&self, pause: Sequence) {
+        self.progress.set_state(AgentState::Paused);
+        self.progress.wait(Duration::MAX, |_| self.resumed.load(Ordering::Relaxed) > pause || self.stops());
+        self.progress.set_state(AgentState::Running);
+    }
+
+    /// In memory, ends all pauses before this sequence, also those that the agent hasn't reached yet.
+    pub(super) fn resume(&self, before: Sequence) {
+        self.resumed.store(before, Ordering::Relaxed);
+        self.progress.wake();
+    }
+
+    /// Waits until the agent has ended. Returns false if the deadline comes first.
+    pub(super) fn wait_for_end(&self, deadline: Instant) -> bool {
+        let limit = deadline.saturating_duration_since(Instant::now());
+        self.progress.wait(limit, |state| state == AgentState::Stopped)
+    }
+
+    /// Adds what only agents have to a status.
+    fn complete(&self, status: Status) -> Status {
+        Status {
+            busy_for: status.busy_for.map(|in_batch| self.time_of_message(status.message).min(in_batch)),
+            outbox: self.outbox(),
+            dropped: self.dropped.load(Ordering::Relaxed),
+            thread: self.thread.read(),
+            ..status
+        }
+    }
+
+    /// Returns how long the present message has been seen, or the time since the last look if it is new.
+    /// Reading the clock for each message would cost more than handling it.
+    fn time_of_message(&self, message: Option<Sequence>) -> Duration {
+        let mut last_look = lock(&self.last_look);
+        let (before, at) = *last_look;
+        if message == Some(before) {
+            return at.elapsed();
+        }
+        *last_look = (message.unwrap_or(-1), Instant::now());
+        at.elapsed()
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps consumers that outlive their stream from overwriting the files of its next owner.
+//!
+//! While a stream is open, the journal's lock excludes other owners. Afterwards its consumers may still store
+//! what they have handled, but only while the file `owner` has the token that was written at opening.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock};
+
+use crate::Error;
+
+/// Guards every write to the files of a stream's consumers.
+#[derive(Debug)]
+pub(crate) struct Fence {
+    path: PathBuf,
+    /// Held for reading during each write, so that closing waits for it.
+    access: RwLock<Access>,
+}
+
+#[derive(Debug)]
+struct Access {
+    is_open: bool,
+    token: Option<[u8; 8]>,
+}
+
+/// An exclusive lock on the token's file.
+struct Locked(File);
+
+impl Locked {
+    fn open(path: &Path, create: bool) -> io::Result<Self> {
+        let file = File::options().read(true).write(true).create(create).truncate(false).open(path)?;
+        file.lock().map(|()| Self(file))
+    }
+}
+
+impl Drop for Locked {
+    fn drop(&mut self) {
+        // Closing the file isn't enough while a forked child has a copy of the descriptor.
+        let _ = self.0.unlock();
+    }
+}
+
+impl Fence {
+    /// Takes over from the previous owner, after its write in progress.
+    pub(super) fn take_over(stream: &Path) -> Self {
+        let (path, token) = (stream.join("owner"), fastrand::u64(..).to_le_bytes());
+        // A full disk must not keep the stream from opening. Without a token, nothing is written after it closes.
+        let written = Locked::open(&path, true).and_then(|file| file.0.write_all_at(&token, 0));
+        Self { path, access: RwLock::new(Access { is_open: true, token: written.ok().map(|()| token) }) }
+    }
+
+    /// Must be called before the journal's lock is released.
+    pub(crate) fn close(&self) {
+        self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
+    }
+
+    /// Refuses all writes once the stream is closed, even if nobody takes over.
+    pub(crate) fn revoke(&self) {
+        self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
+    }
+
+    /// Runs `write` unless the directory may have another owner. Calls must not be nested.
+    pub(crate) fn guard<T>(&self, write: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        let access = self.access.read().unwrap_or_else(PoisonError::into_inner);
+        if access.is_open {
+            return write();
+        }
+        let has_token = |file: &Locked| {
+            let mut token = [0; 8];
+            file.0.read_exact_at(&mut token, 0).is_ok() && access.token == Some(token)
+        };
+        let _locked = Locked::open(&self.path, false).ok().filter(has_token).ok_or(Error::Fenced)?;
+        write()
+    }
+}

@@ -1,0 +1,184 @@
+//! Stores a supervisor's position and its task's state, and restores them.
+//!
+//! A snapshot has the sequence that it belongs to, which is at most the stored position. The events between
+//! the two are replayed. The position doesn't move back for that, so they aren't counted or passed on again.
+
+use std::time::Instant;
+
+use disruptor_runtime::Sequence;
+
+use super::retry::wait;
+use super::{Failure, Supervisor, Task, catch};
+use crate::error::Error;
+use crate::registry::Counts;
+
+/// A task that skips most events still takes a snapshot after this many intervals, or it would hold back
+/// retention.
+const MAX_SKIPPED_INTERVALS: u64 = 100;
+
+/// A position with its counts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mark {
+    pub(super) position: Sequence,
+    pub(super) counts: Counts,
+}
+
+/// When the next snapshot is due.
+#[derive(Debug)]
+pub(super) struct Snapshots {
+    interval_events: u64,
+    /// The first event that the last snapshot doesn't include.
+    next: Sequence,
+    /// The number of events that the task has taken since.
+    taken: u64,
+}
+
+impl Default for Snapshots {
+    fn default() -> Self {
+        Self { interval_events: 10_000, next: 0, taken: 0 }
+    }
+}
+
+impl Snapshots {
+    pub(super) fn count(&mut self, taken: usize) {
+        self.taken += taken as u64;
+    }
+
+    fn is_due(&self, next: Sequence) -> bool {
+        self.taken.max(next.abs_diff(self.next) / MAX_SKIPPED_INTERVALS) >= self.interval_events
+    }
+}
+
+impl<T: Task> Supervisor<T> {
+    /// Sets after how many events a task with state takes a snapshot. The default is 10,000.
+    #[must_use]
+    pub fn events_per_snapshot(mut self, events: u64) -> Self {
+        self.snapshots.interval_events = events;
+        self
+    }
+
+    /// Starts the task. One with state gets its snapshot, and the consumer goes back to where that ends.
+    pub(super) fn start(&mut self) -> Result<(), Failure> {
+        let has_state = self.task.start(self.handled.position)?;
+        self.consumer.next = if has_state { self.restore()? } else { self.handled.position };
+        (self.snapshots.next, self.snapshots.taken) = (self.consumer.next, 0);
+        self.has_state = Some(has_state);
+        self.progress.set_starting(false);
+        Ok(())
+    }
+
+    /// Returns the first event that the task's state lacks.
+    fn restore(&mut self) -> Result<Sequence, Failure> {
+        let Mark { position, counts } = self.handled;
+        let snapshot = self.named.load_snapshot().map_err(|error| match error {
+            Error::Damaged { reason, .. } => self.snapshot_error(reason),
+            other => wait(other),
+        })?;
+        let next = snapshot.as_ref().map_or(self.origin(), |(next, _)| *next);
+        self.progress.set_replaying(position - next);
+        let Some((_, state)) = snapshot else {
+            let first = self.first_event()?;
+            if first > next {
+                return Err(self.gap_error(next, first));
+            }
+            // It keeps retention from removing the events that a replay needs.
+            return self.save_snapshot(next).map(|()| next);
+        };
+        catch(|| self.task.load(&state)).map_err(|reason| self.snapshot_error(&reason))?;
+        if next > position {
+            // Whoever saved it didn't get to store the position.
+            self.advance(Mark { position: next, counts: counts.fit(next) });
+        }
+        Ok(next)
+    }
+
+    /// Returns the first event that the task ever got.
+    fn origin(&self) -> Sequence {
+        self.handled.counts.expired.cast_signed()
+    }
+
+    fn first_event(&self) -> Result<Sequence, Failure> {
+        self.consumer.core.tail().first_sequence().map_err(wait)
+    }
+
+    fn snapshot_error(&self, reason: &str) -> Failure {
+        let (path, next) = (self.named.snapshot_path(), self.named.snapshot().unwrap_or(0));
+        let otherwise = if self.first_event().is_ok_and(|first| first <= self.origin()) {
+            format!("move {} away to rebuild the state from the log", path.display())
+        } else {
+            format!("restore {} from a backup, or {}", path.display(), self.start_over())
+        };
+        Failure::Halt(format!(
+            "the snapshot before event {next} can't be loaded: {reason}; run a build that can load it, or \
+             {otherwise}"
+        ))
+    }
+
+    pub(super) fn gap_error(&self, wanted: Sequence, first: Sequence) -> Failure {
+        Failure::Halt(format!(
+            "the state needs events {wanted} to {}, which retention has removed; restore {} from a backup, or {}",
+            first - 1,
+            self.named.snapshot_path().display(),
+            self.start_over()
+        ))
+    }
+
+    pub(super) fn replay_error(&self, sequence: Sequence, reason: &str) -> String {
+        format!(
+            "event {sequence} is part of the state, but fails in the replay: {reason}; run a build that can \
+             handle it, or {}",
+            self.start_over()
+        )
+    }
+
+    fn start_over(&self) -> String {
+        format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
+    }
+
+    /// Returns when the position must be stored, if it has moved.
+    pub(super) fn store_deadline(&self) -> Option<Instant> {
+        let interval = self.consumer.core.options.position_interval;
+        (self.handled.position != self.stored.position).then(|| self.stored_at.checked_add(interval))?
+    }
+
+    #[inline]
+    pub(super) fn checkpoint_if_due(&mut self, now: Instant) -> Result<(), Failure> {
+        if self.has_state == Some(true) && self.snapshots.is_due(self.consumer.next) {
+            self.checkpoint()?;
+        }
+        if self.task.must_store() || self.store_deadline().is_some_and(|deadline| deadline <= now) {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    /// Stores the position, and then a snapshot if the state has changed.
+    pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
+        self.store()?;
+        let next = self.consumer.next;
+        if self.has_state == Some(true) && next != self.snapshots.next {
+            self.save_snapshot(next)?;
+            (self.snapshots.next, self.snapshots.taken) = (next, 0);
+        }
+        Ok(())
+    }
+
+    fn save_snapshot(&self, next: Sequence) -> Result<(), Failure> {
+        let Some(state) = self.task.save() else { return Ok(()) };
+        self.named.save_snapshot(next, &state).map_err(wait)?;
+        self.consumer.core.update_retention();
+        Ok(())
+    }
+
+    /// Stores the position, once the task's effects up to there are durable.
+    pub(super) fn store(&mut self) -> Result<(), Failure> {
+        if self.handled.position != self.stored.position || self.has_state.is_some() && self.task.must_store()
+        {
+            self.task.sync()?;
+            self.consumer.store().map_err(wait)?;
+            (self.stored, self.stored_at) = (self.handled, Instant::now());
+            self.task.stored(self.stored.position);
+        }
+        Ok(())
+    }
+}

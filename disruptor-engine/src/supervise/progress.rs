@@ -1,0 +1,252 @@
+//! What the thread of an agent or a stage tells others.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+
+use super::{AgentState, LatencyHistogram, Status};
+use crate::lock::lock;
+use crate::stream::{Stream, StreamCore};
+
+/// The live counters of an agent or a stage. Its thread writes them, and others read them as a [`Status`].
+#[derive(Debug)]
+pub struct Progress {
+    name: String,
+    started: Instant,
+    /// When the last batch began, in nanoseconds after `started`; 0 before the first.
+    batch_began: AtomicU64,
+    /// When the last finished batch began.
+    batch_ended: AtomicU64,
+    /// The event that is being handled, or -1.
+    message: AtomicI64,
+    handled: AtomicU64,
+    withheld: AtomicU64,
+    dead: AtomicU64,
+    /// The number of events that a replay still has to read.
+    replaying: AtomicU64,
+    life: Mutex<Life>,
+    /// Announces changes of `life`, and of what else its waiters check.
+    changed: Condvar,
+    /// All latencies, and the last one.
+    latencies: Mutex<(LatencyHistogram, Option<Duration>)>,
+    rate: Mutex<Rate>,
+}
+
+#[derive(Debug)]
+struct Life {
+    state: AgentState,
+    /// Whether a replay may still have to begin.
+    is_starting: bool,
+    is_halted: bool,
+    errors: u64,
+    restarts: u64,
+    last_error: Option<String>,
+}
+
+/// Events per second, and what that is measured from.
+#[derive(Debug)]
+struct Rate {
+    since: Instant,
+    handled: u64,
+    per_second: u64,
+}
+
+impl Rate {
+    fn update(&mut self, handled: u64) -> u64 {
+        let elapsed = self.since.elapsed();
+        if elapsed >= Duration::from_secs(1) {
+            let per_second = handled.saturating_sub(self.handled) as f64 / elapsed.as_secs_f64();
+            *self = Self { since: Instant::now(), handled, per_second: per_second.round() as u64 };
+        }
+        self.per_second
+    }
+}
+
+// All orderings here are Relaxed: each value is read alone, and only one thread writes it.
+impl Progress {
+    /// Creates the counters for the consumer with this name.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self::since(name, Instant::now())
+    }
+
+    pub(crate) fn since(name: &str, started: Instant) -> Self {
+        Self {
+            name: name.to_owned(),
+            started,
+            batch_began: AtomicU64::new(0),
+            batch_ended: AtomicU64::new(0),
+            message: AtomicI64::new(-1),
+            handled: AtomicU64::new(0),
+            withheld: AtomicU64::new(0),
+            dead: AtomicU64::new(0),
+            replaying: AtomicU64::new(0),
+            life: Mutex::new(Life {
+                state: AgentState::Running,
+                is_starting: false,
+                is_halted: false,
+                errors: 0,
+                restarts: 0,
+                last_error: None,
+            }),
+            changed: Condvar::new(),
+            latencies: Mutex::default(),
+            rate: Mutex::new(Rate { since: started, handled: 0, per_second: 0 }),
+        }
+    }
+
+    /// Begins a batch, and returns the time in nanoseconds after the start.
+    #[inline]
+    pub(crate) fn begin_batch(&self, now: Instant) -> u64 {
+        let now = ((now - self.started).as_nanos() as u64).max(1);
+        self.batch_began.store(now, Ordering::Relaxed);
+        now
+    }
+
+    #[inline]
+    pub(crate) fn begin_message(&self, sequence: Sequence) {
+        self.message.store(sequence, Ordering::Relaxed);
+    }
+
+    /// Returns the event that is being handled.
+    pub(crate) fn message(&self) -> Option<Sequence> {
+        Some(self.message.load(Ordering::Relaxed)).filter(|message| *message >= 0)
+    }
+
+    #[inline]
+    pub(crate) fn end_batch(&self) {
+        // The next batch begins at once in a dense stream, and then reads the clock.
+        self.batch_ended.store(self.batch_began.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.message.store(-1, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn add(&self, handled: u64, withheld: u64) {
+        self.handled.store(self.handled() + handled, Ordering::Relaxed);
+        self.withheld.store(self.withheld.load(Ordering::Relaxed) + withheld, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn handled(&self) -> u64 {
+        self.handled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_dead(&self) {
+        self.dead.fetch_add(1, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn dead(&self) -> u64 {
+        self.dead.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_replaying(&self, events: Sequence) {
+        self.replaying.store(events.max(0).unsigned_abs(), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_starting(&self, is_starting: bool) {
+        lock(&self.life).is_starting = is_starting;
+    }
+
+    /// Whether the status doesn't show yet how much there is to replay.
+    pub(crate) fn is_starting(&self) -> bool {
+        lock(&self.life).is_starting
+    }
+
+    /// Records that so many events had this latency.
+    pub fn measure(&self, latency: Duration, events: u64) {
+        let mut latencies = lock(&self.latencies);
+        latencies.0.record(latency, events);
+        latencies.1 = Some(latency);
+    }
+
+    /// Sets the last error without counting a failure.
+    pub fn set_error(&self, reason: String) {
+        lock(&self.life).last_error = Some(reason);
+    }
+
+    pub(crate) fn fail(&self, reason: String, halts: bool) {
+        self.end_batch();
+        let mut life = lock(&self.life);
+        (life.state, life.is_halted, life.last_error) = (AgentState::Restarting, halts, Some(reason));
+        life.errors += 1;
+    }
+
+    pub(crate) fn restart(&self) {
+        let mut life = lock(&self.life);
+        (life.state, life.is_halted) = (AgentState::Running, false);
+        life.restarts += 1;
+    }
+
+    pub(crate) fn state(&self) -> AgentState {
+        lock(&self.life).state
+    }
+
+    /// Sets the state. Whoever runs the supervisor sets [`AgentState::Stopped`] after dropping it.
+    pub fn set_state(&self, state: AgentState) {
+        lock(&self.life).state = state;
+        self.changed.notify_all();
+    }
+
+    /// Makes [`wait`](Self::wait) check again.
+    pub(crate) fn wake(&self) {
+        drop(lock(&self.life));
+        self.changed.notify_all();
+    }
+
+    /// Waits until `is_over` returns true. Returns false if the limit comes first.
+    pub(crate) fn wait(&self, limit: Duration, is_over: impl Fn(AgentState) -> bool) -> bool {
+        let waited = self.changed.wait_timeout_while(lock(&self.life), limit, |life| !is_over(life.state));
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+
+    /// Returns the status, with the position and the counts that the consumer has in this stream.
+    #[must_use]
+    pub fn status(&self, stream: &Stream) -> Status {
+        self.status_in(stream.core())
+    }
+
+    pub(crate) fn status_in(&self, stream: &StreamCore) -> Status {
+        let (position, counts) =
+            stream.consumers.get(&self.name).and_then(|it| it.counts()).unwrap_or_default();
+        // After the position: the counters of a batch are written before it.
+        Status { counts, ..self.status_at(position, stream.signal.committed()) }
+    }
+
+    /// Returns the status at a position in a log that ends before `end`.
+    pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
+        let since = |nanos: u64| {
+            (nanos > 0).then(|| self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))
+        };
+        let (message, handled) = (self.message(), self.handled());
+        let (histogram, last_latency) = lock(&self.latencies).clone();
+        let latency = histogram.summary();
+        let life = lock(&self.life);
+        Status {
+            name: self.name.clone(),
+            state: life.state,
+            position: position.unsigned_abs(),
+            counts: Default::default(),
+            lag: (end - position).max(0).unsigned_abs() + self.replaying.load(Ordering::Relaxed),
+            handled,
+            withheld: self.withheld.load(Ordering::Relaxed),
+            per_second: lock(&self.rate).update(handled),
+            message,
+            busy_for: message.and(since(self.batch_began.load(Ordering::Relaxed))),
+            idle_for: since(self.batch_ended.load(Ordering::Relaxed)),
+            errors: life.errors,
+            restarts: life.restarts,
+            dead: self.dead(),
+            last_error: life.last_error.clone(),
+            halted: life.last_error.clone().filter(|_| life.is_halted),
+            outbox: 0,
+            dropped: 0,
+            latency,
+            last_latency,
+            histogram,
+            thread: None,
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The status of an agent or a stage.
+
+use std::time::Duration;
+
+use disruptor_runtime::Sequence;
+
+use super::{Latency, LatencyHistogram, ThreadUsage};
+use crate::registry::Counts;
+
+/// Whether an agent or a stage takes events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+pub enum AgentState {
+    /// It handles events, or waits for them.
+    Running,
+    /// A [control message](crate::Control::Pause) has paused it.
+    Paused,
+    /// It has failed, and retries after a backoff.
+    Restarting,
+    /// Its thread has ended.
+    Stopped,
+}
+
+/// The status of an agent, as [`Engine::agents`](crate::Engine::agents) returns it, or of a server's stage.
+///
+/// All numbers but `position` and `counts` start at zero with the agent or stage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct Status {
+    /// The name, which is also that of its thread. Workers have a number after it, as in `score_2`.
+    pub name: String,
+    /// Whether it takes events.
+    pub state: AgentState,
+    /// It has handled every event below this sequence.
+    pub position: u64,
+    /// What became of those events. An engine in memory keeps no counts.
+    pub counts: Counts,
+    /// The number of committed events that it has yet to handle or to replay.
+    pub lag: u64,
+    /// The number of events that it has handled and passed on. An agent also counts those that it replays.
+    pub handled: u64,
+    /// The number of events that it has filtered out or rejected itself.
+    pub withheld: u64,
+    /// How many events it handled per second, over the last second or longer.
+    pub per_second: u64,
+    /// The sequence of the event that it is handling.
+    pub message: Option<Sequence>,
+    /// How long it has been handling this event or its batch. A long time means that it is stuck.
+    pub busy_for: Option<Duration>,
+    /// How long ago it began its last finished batch.
+    pub idle_for: Option<Duration>,
+    /// How often it has failed.
+    pub errors: u64,
+    /// How often it has resumed after a failure.
+    pub restarts: u64,
+    /// The number of events that it gave up on.
+    pub dead: u64,
+    /// The reason of its last failure.
+    pub last_error: Option<String>,
+    /// Why it can't go on until somebody intervenes, and the way out.
+    pub halted: Option<String>,
+    /// The number of messages in an agent's [outbox](crate::AgentOptions::outbox).
+    pub outbox: usize,
+    /// The number of messages that an agent published and that were dropped, because its outbox was full.
+    pub dropped: u64,
+    /// The percentiles of `histogram`.
+    pub latency: Option<Latency>,
+    /// The latency that was measured last.
+    pub last_latency: Option<Duration>,
+    /// The time from publishing an event until an agent gets it, or until a stage has handled it.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub histogram: LatencyHistogram,
+    /// What an agent's thread has used. Only Linux tells.
+    pub thread: Option<ThreadUsage>,
+}

@@ -1,0 +1,245 @@
+//! The loop of a supervisor, one step at a time, and its recovery from failures.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use disruptor_runtime::Sequence;
+
+use super::batch::{Batch, Suspect};
+use super::checkpoint::{Mark, Snapshots};
+use super::{AgentState, Failure, Plan, Progress, Retry, Task, catch};
+use crate::consumer::{Consumer, Stopper};
+use crate::registry::{Named, Outcome};
+
+/// When a supervisor wants its next step. A [stop](Stopper::stop) ends every wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Step {
+    /// At once.
+    Busy,
+    /// When another event is there, or at this time.
+    Idle(Option<Instant>),
+    /// At this time, because it has failed.
+    Backoff(Instant),
+    /// It has stopped, or its stream has ended.
+    Done,
+}
+
+/// Runs a [`Task`] on the events of a named consumer.
+///
+/// It has no thread of its own: call [`run`](Self::run) on one, or schedule its [steps](Self::step).
+pub struct Supervisor<T> {
+    pub(super) task: T,
+    /// Its next sequence is the position, or less during a replay, or more during a batch.
+    pub(super) consumer: Consumer,
+    pub(super) named: Arc<Named>,
+    pub(super) progress: Arc<Progress>,
+    pub(super) retry: Retry,
+    stopper: Stopper,
+    /// Whether the task has state, or `None` while it must be started.
+    pub(super) has_state: Option<bool>,
+    pub(super) handled: Mark,
+    pub(super) stored: Mark,
+    pub(super) stored_at: Instant,
+    pub(super) snapshots: Snapshots,
+    pub(super) batch: Batch,
+    /// These events get a batch each, to find the one that fails.
+    pub(super) isolated: Range<Sequence>,
+    /// While the task is paused, the event that it waits for.
+    awaited: Option<Sequence>,
+    is_retrying: bool,
+    /// The task counts as halted until it has started and is past this event.
+    halted_at: Option<Sequence>,
+}
+
+impl<T> fmt::Debug for Supervisor<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Supervisor").field("name", &self.named.name).finish_non_exhaustive()
+    }
+}
+
+impl<T: Task> Supervisor<T> {
+    /// Creates a supervisor that resumes at the consumer's position, and reports to `progress`.
+    ///
+    /// # Panics
+    /// If the consumer has no name.
+    pub fn new(task: T, mut consumer: Consumer, retry: Retry, progress: Arc<Progress>) -> Self {
+        consumer.confirm_by_hand();
+        let named = consumer.named.clone().expect("create the consumer with `Stream::named`");
+        let (position, counts) = named.counts().expect("a consumer that reads has a position");
+        progress.set_starting(position > 0);
+        Self {
+            task,
+            stopper: consumer.stopper(),
+            consumer,
+            named,
+            progress,
+            retry,
+            has_state: None,
+            handled: Mark { position, counts },
+            stored: Mark { position, counts },
+            stored_at: Instant::now(),
+            snapshots: Snapshots::default(),
+            batch: Batch::default(),
+            isolated: 0..0,
+            awaited: None,
+            is_retrying: false,
+            halted_at: None,
+        }
+    }
+
+    /// Takes steps on this thread until the supervisor is [done](Step::Done). After
+    /// [`Stopper::resume`], it can run again.
+    pub fn run(&mut self) {
+        loop {
+            match self.step() {
+                Step::Busy => {}
+                Step::Idle(deadline) => self.wait(deadline),
+                Step::Backoff(until) => {
+                    _ = self.stopper.sleep(until.saturating_duration_since(Instant::now()))
+                }
+                Step::Done => return,
+            }
+        }
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) {
+        let Some(awaited) = self.awaited else {
+            self.consumer.wait(deadline);
+            return;
+        };
+        let signal = &self.consumer.core.signal;
+        let is_over = || signal.committed() > awaited || signal.has_ended() || self.stopper.is_stopped();
+        signal.wait(deadline, || is_over().then_some(()));
+    }
+
+    /// Whether the stream has ended, so that running again is of no use.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.consumer.core.signal.has_ended()
+    }
+
+    /// Handles at most one batch. This blocks for the task and the disk, but never waits for an event or a
+    /// retry.
+    pub fn step(&mut self) -> Step {
+        let stops = self.stopper.is_stopped();
+        self.batch = Batch::at(self.consumer.next);
+        let failure = match catch(|| Ok(if stops { self.end() } else { self.work() })) {
+            Ok(Ok(step)) => return step,
+            Ok(Err(failure)) => failure,
+            Err(panic) => {
+                self.has_state = None;
+                Failure::Attempt(panic)
+            }
+        };
+        let step = self.recover(&failure);
+        if stops || self.has_ended() { Step::Done } else { step }
+    }
+
+    fn work(&mut self) -> Result<Step, Failure> {
+        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
+            self.progress.restart();
+        }
+        if self.has_state.is_none() {
+            self.start()?;
+            self.batch = Batch::at(self.consumer.next);
+        }
+        if self.halted_at.take_if(|sequence| self.consumer.next > *sequence).is_some() {
+            self.progress.restart();
+        }
+        let now = Instant::now();
+        self.checkpoint_if_due(now)?;
+        match self.task.begin()? {
+            Plan::Batch(max_events) => {
+                if self.awaited.take().is_some() {
+                    self.progress.set_state(AgentState::Running);
+                }
+                if self.handle_batch(max_events, now)? {
+                    return Ok(Step::Busy);
+                }
+                if self.consumer.has_ended() {
+                    return self.end();
+                }
+            }
+            Plan::Pause(_) if self.has_ended() => return self.end(),
+            Plan::Pause(awaited) => {
+                self.store()?;
+                self.awaited = Some(awaited);
+                self.progress.set_state(AgentState::Paused);
+            }
+            Plan::Restart => {
+                self.checkpoint()?;
+                self.has_state = None;
+                return Ok(Step::Busy);
+            }
+            Plan::End => return self.end(),
+        }
+        let wake = self.task.wake_within().map(|time| now + time);
+        Ok(Step::Idle(wake.into_iter().chain(self.store_deadline()).min()))
+    }
+
+    fn end(&mut self) -> Result<Step, Failure> {
+        self.checkpoint().map(|()| Step::Done)
+    }
+
+    /// Decides what follows from a failure, and goes back to the beginning of the batch.
+    fn recover(&mut self, failure: &Failure) -> Step {
+        let batch = std::mem::take(&mut self.batch);
+        let failed_at = match self.consumer.next {
+            next if next > batch.begin => next - 1,
+            next if self.has_state.is_some() => next,
+            _ => -1,
+        };
+        // A state that includes events of the failed batch would get them twice.
+        if self.task.needs_restart() || self.has_state == Some(true) && batch.taken > 0 {
+            self.has_state = None;
+        }
+        let mut halts = matches!(failure.cause(), Failure::Halt(_));
+        let (mut reason, mut waits) = (failure.reason().to_owned(), true);
+        let mut dead = false;
+        match batch.suspect {
+            Suspect::Among(events) if failure.blames_event() => {
+                self.isolated = events;
+                waits = !failure.is_permanent();
+            }
+            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
+                if sequence < self.handled.position && !failure.is_permanent() {
+                    (halts, reason) = (true, self.replay_error(sequence, &reason));
+                } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
+                    reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
+                } else {
+                    (dead, waits) = (true, false);
+                }
+            }
+            _ => {}
+        }
+        if dead {
+            self.retry.reset();
+            // A hook that panics doesn't hold up the next events.
+            let _ = catch(|| {
+                self.task.gave_up(&reason);
+                Ok(())
+            });
+        }
+        self.halted_at = halts.then_some(failed_at);
+        self.progress.fail(reason, halts);
+        self.is_retrying = true;
+        self.consumer.next = batch.begin;
+        if matches!(failure.cause(), Failure::Rewind(_)) {
+            self.advance(self.stored);
+            self.has_state = None;
+        }
+        let delay = if waits { self.retry.delay(failure) } else { failure.min_delay() };
+        if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
+    }
+
+    /// Moves the position and its counts, and wakes those who wait for it.
+    #[inline]
+    pub(super) fn advance(&mut self, to: Mark) {
+        self.handled = to;
+        self.named.advance(to.position, to.counts);
+        self.consumer.core.has_moved(&self.named, to.position);
+    }
+}

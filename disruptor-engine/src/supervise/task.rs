@@ -1,0 +1,90 @@
+//! What a supervisor runs.
+
+use std::time::Duration;
+
+use disruptor_journal::BoxError;
+use disruptor_runtime::Sequence;
+
+use super::Failure;
+use crate::envelope::Event;
+use crate::registry::Outcome;
+
+/// What a task decides about an event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Taken {
+    /// Downstream consumers get it.
+    Passed,
+    /// The task's filter drops it. Nothing is stored: downstream tasks apply the same filter again.
+    Stopped,
+    /// It is withheld from downstream consumers, and the reason is stored.
+    Rejected(String),
+    /// It isn't meant for this task, and takes no room in the batch.
+    Skipped,
+    /// The batch ends before it, and it comes again.
+    Deferred,
+}
+
+/// What a task wants to do next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Plan {
+    /// Take a batch of at most this many events.
+    Batch(usize),
+    /// Take no events. Ask again when the event with this sequence is committed.
+    Pause(Sequence),
+    /// Save the state, and start again.
+    Restart,
+    /// Save the state, and end.
+    End,
+}
+
+/// Handles the events of a stream in batches: [`begin`](Self::begin), [`take`](Self::take) for each event,
+/// then [`finish`](Self::finish). If any of them fails or panics, the batch comes again.
+///
+/// Each method that can fail returns a [`Failure`], which says how to retry.
+pub trait Task {
+    /// Creates the user's handler with an empty state, in place of any earlier one. Events from `position` on
+    /// aren't handled yet. Returns whether the handler has state, which the supervisor then restores.
+    fn start(&mut self, position: Sequence) -> Result<bool, Failure>;
+
+    /// Whether the last failure has left the handler unusable. After a panic, it is always started again.
+    fn needs_restart(&self) -> bool;
+
+    /// Returns a snapshot of the state, or `None` if only a replay can rebuild it.
+    fn save(&self) -> Option<Vec<u8>>;
+
+    /// Restores a snapshot. An error halts the task.
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
+
+    /// Begins a batch, or asks for something else.
+    fn begin(&mut self) -> Result<Plan, Failure>;
+
+    /// Takes an event into the batch. In a replay, the event was handled before and only rebuilds the state.
+    fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure>;
+
+    /// Whether the batch must end after the last event that was read.
+    fn is_full(&self) -> bool;
+
+    /// Completes the batch. Returns those of its passed events that turned out to be rejected or dead.
+    fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
+        Ok(Vec::new())
+    }
+
+    /// Learns that the event which has just failed became a dead letter.
+    fn gave_up(&mut self, _reason: &str) {}
+
+    /// Returns how soon [`begin`](Self::begin) must be called again if no event comes.
+    fn wake_within(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Whether the position must be stored before the next batch.
+    fn must_store(&self) -> bool;
+
+    /// Makes the effects of all finished batches durable, before their position is stored.
+    fn sync(&mut self) -> Result<(), Failure>;
+
+    /// Learns that this position is stored.
+    fn stored(&mut self, position: Sequence);
+}
