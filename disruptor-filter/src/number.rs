@@ -115,7 +115,19 @@ impl Decimal {
 
 #[inline]
 pub(crate) fn to_double(literal: &str) -> f64 {
-    if literal.len() <= DOUBLE_DIGITS { literal.parse().unwrap_or(f64::NAN) } else { rounded(literal) }
+    match small_integer(literal) {
+        Some(integer) => integer as f64,
+        None if literal.len() <= DOUBLE_DIGITS => literal.parse().unwrap_or(f64::NAN),
+        None => rounded(literal),
+    }
+}
+
+/// Reads the commonest literals, which a double holds exactly.
+#[inline]
+fn small_integer(literal: &str) -> Option<i64> {
+    let append =
+        |number: i64, digit: u8| digit.is_ascii_digit().then(|| number * 10 + i64::from(digit - b'0'));
+    if literal.len() <= 15 { literal.bytes().try_fold(0, append) } else { None }
 }
 
 /// jq rounds to 17 digits, ties to even, before it looks for the nearest double.
@@ -134,6 +146,9 @@ fn rounded(literal: &str) -> f64 {
 
 /// Compares two literals exactly.
 pub(crate) fn compare(left: &str, right: &str) -> Ordering {
+    if let (Some(left), Some(right)) = (small_integer(left), small_integer(right)) {
+        return left.cmp(&right);
+    }
     // Doubles tell apart all decimals of up to 15 digits in their normal range.
     let is_short = |text: &str| text.len() <= 15 && !text.bytes().any(|byte| matches!(byte, b'e' | b'E'));
     if is_short(left) && is_short(right) {

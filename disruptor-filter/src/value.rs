@@ -16,7 +16,9 @@ use crate::number::{self, Parsed};
 /// Members in the order of their insertion.
 pub(crate) type Map<'a> = indexmap::IndexMap<Str<'a>, Value<'a>, foldhash::fast::RandomState>;
 
+/// A tag of a whole word makes the many moves of values cheaper.
 #[derive(Clone, Debug, Default)]
+#[repr(u64)]
 pub(crate) enum Value<'a> {
     #[default]
     Null,
@@ -87,6 +89,16 @@ impl Eq for Str<'_> {}
 impl From<String> for Str<'_> {
     fn from(text: String) -> Self {
         Self::Owned(Rc::new(text))
+    }
+}
+
+impl<'a> From<Cow<'a, str>> for Str<'a> {
+    #[inline]
+    fn from(text: Cow<'a, str>) -> Self {
+        match text {
+            Cow::Borrowed(text) => Self::Borrowed(text),
+            Cow::Owned(text) => text.into(),
+        }
     }
 }
 
@@ -328,12 +340,16 @@ pub(crate) fn sorted_indices(keys: &[Value<'_>]) -> Vec<usize> {
 
 /// Decodes UTF-8, with as many replacement characters as jq has for what is invalid.
 #[inline]
-pub(crate) fn decode(mut bytes: &[u8]) -> Cow<'_, str> {
+pub(crate) fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    simdutf8::basic::from_utf8(bytes).map_or_else(|_| Cow::Owned(repaired(bytes)), Cow::Borrowed)
+}
+
+#[cold]
+fn repaired(mut bytes: &[u8]) -> String {
     let mut text = String::new();
     loop {
         let valid = match str::from_utf8(bytes) {
-            Ok(all) if text.is_empty() => return Cow::Borrowed(all),
-            Ok(rest) => return Cow::Owned(text + rest),
+            Ok(rest) => return text + rest,
             Err(error) => error.valid_up_to(),
         };
         text.push_str(&String::from_utf8_lossy(&bytes[..valid]));

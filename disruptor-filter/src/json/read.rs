@@ -1,4 +1,6 @@
-//! Reads JSON. Reading a few fields and reading everything share this code, so they accept the same texts.
+//! Reads JSON: everything, or a few fields. Both use the same tokens, and so accept the same texts.
+
+use std::borrow::Cow;
 
 use crate::limits::{MAX_JSON_DEPTH, deeper};
 use crate::number;
@@ -7,7 +9,7 @@ use crate::value::{Map, Str, Value};
 /// Reads one value. [`diagnose`](super::diagnose) tells why there is none.
 pub(crate) fn read(text: &str) -> Option<Value<'_>> {
     let mut reader = Reader::new(text);
-    let value = reader.value::<true>(MAX_JSON_DEPTH)?;
+    let value = reader.value(MAX_JSON_DEPTH)?;
     reader.peek().is_none().then_some(value)
 }
 
@@ -16,12 +18,11 @@ pub(crate) fn read_fields<'a>(text: &'a str, keys: &[String], found: &mut [Value
     let mut reader = Reader::new(text);
     reader.eat(b'{')?;
     reader.list(b'}', |reader| {
-        let key = reader.key::<true>()?;
-        match keys.iter().position(|wanted| **wanted == *key) {
-            Some(slot) => found[slot] = reader.value::<true>(MAX_JSON_DEPTH - 1)?,
-            None => drop(reader.value::<false>(MAX_JSON_DEPTH - 1)?),
+        let key = reader.key()?;
+        match keys.iter().position(|wanted| *wanted == key) {
+            Some(slot) => reader.value(MAX_JSON_DEPTH - 1).map(|value| found[slot] = value),
+            None => reader.skip(MAX_JSON_DEPTH - 1),
         }
-        Some(())
     })?;
     reader.peek().is_none().then_some(())
 }
@@ -32,7 +33,7 @@ pub(super) fn is_delimiter(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b'"' | b'[' | b',' | b']' | b'{' | b':' | b'}')
 }
 
-/// Methods with `KEEP` off check their part of the text without building it.
+/// `levels` is how much deeper the text may nest.
 struct Reader<'a> {
     text: &'a str,
     at: usize,
@@ -71,116 +72,140 @@ impl<'a> Reader<'a> {
         }
     }
 
-    #[inline]
-    fn key<const KEEP: bool>(&mut self) -> Option<Str<'a>> {
+    #[inline(always)]
+    fn key(&mut self) -> Option<Cow<'a, str>> {
         self.eat(b'"')?;
-        let key = self.string::<KEEP>()?;
+        let key = self.string()?;
         self.eat(b':').map(|()| key)
     }
 
-    #[inline]
-    fn value<const KEEP: bool>(&mut self, levels: usize) -> Option<Value<'a>> {
-        match self.peek()? {
-            b'"' => {
-                self.at += 1;
-                self.string::<KEEP>().map(Value::String)
-            }
-            open @ (b'[' | b'{') => {
-                self.at += 1;
-                let levels = levels.checked_sub(1)?;
-                deeper(|| if open == b'[' { self.array::<KEEP>(levels) } else { self.object::<KEEP>(levels) })
-            }
-            _ => self.word(),
+    #[inline(always)]
+    fn value(&mut self, levels: usize) -> Option<Value<'a>> {
+        match self.open() {
+            Some(b'"') => Some(Value::String(self.string()?.into())),
+            Some(b'[') => deeper(|| self.array(levels.checked_sub(1)?)),
+            Some(_) => deeper(|| self.object(levels.checked_sub(1)?)),
+            None => match self.word() {
+                (word, true) => Some(Value::Literal(Str::Borrowed(word))),
+                ("null", _) => Some(Value::Null),
+                ("true", _) => Some(Value::Bool(true)),
+                ("false", _) => Some(Value::Bool(false)),
+                (word, _) => Value::number(Str::Borrowed(word)),
+            },
         }
     }
 
-    fn array<const KEEP: bool>(&mut self, levels: usize) -> Option<Value<'a>> {
-        let mut items = Vec::new();
-        self.list(b']', |reader| {
-            let item = reader.value::<KEEP>(levels)?;
-            if KEEP {
-                items.push(item);
+    /// Checks a value without building it.
+    #[inline(always)]
+    fn skip(&mut self, levels: usize) -> Option<()> {
+        match self.open() {
+            Some(b'"') => {
+                self.plain();
+                while self.close().is_none() {
+                    self.escape()?;
+                    self.plain();
+                }
+                Some(())
             }
-            Some(())
-        })?;
-        Some(if KEEP { items.into() } else { Value::Null })
+            Some(open) => self.skip_container(open, levels.checked_sub(1)?),
+            None => match self.word() {
+                (_, true) | ("null" | "true" | "false", _) => Some(()),
+                (word, _) => number::parse(word).map(drop),
+            },
+        }
     }
 
-    fn object<const KEEP: bool>(&mut self, levels: usize) -> Option<Value<'a>> {
+    fn skip_container(&mut self, open: u8, levels: usize) -> Option<()> {
+        deeper(|| match open {
+            b'[' => self.list(b']', |reader| reader.skip(levels)),
+            _ => self.list(b'}', |reader| reader.key().and_then(|_| reader.skip(levels))),
+        })
+    }
+
+    /// Reads the first byte of a string or a container.
+    #[inline(always)]
+    fn open(&mut self) -> Option<u8> {
+        self.peek().filter(|byte| matches!(byte, b'"' | b'[' | b'{')).inspect(|_| self.at += 1)
+    }
+
+    /// Reads the end of a string.
+    #[inline(always)]
+    fn close(&mut self) -> Option<()> {
+        (self.text.as_bytes().get(self.at) == Some(&b'"')).then(|| self.at += 1)
+    }
+
+    fn array(&mut self, levels: usize) -> Option<Value<'a>> {
+        let mut items = Vec::new();
+        self.list(b']', |reader| reader.value(levels).map(|item| items.push(item)))?;
+        Some(items.into())
+    }
+
+    fn object(&mut self, levels: usize) -> Option<Value<'a>> {
+        // Room for a small object saves growing twice.
         let capacity = if self.peek()? == b'}' { 0 } else { 7 };
-        let mut members = KEEP.then(|| Map::with_capacity_and_hasher(capacity, Default::default()));
+        let mut members = Map::with_capacity_and_hasher(capacity, Default::default());
         self.list(b'}', |reader| {
-            let (key, value) = (reader.key::<KEEP>()?, reader.value::<KEEP>(levels)?);
             // Of several equal keys, the first gives the position and the last the value.
-            members.as_mut().map(|members| members.insert(key, value));
+            members.insert(reader.key()?.into(), reader.value(levels)?);
             Some(())
         })?;
         Some(members.into())
     }
 
-    #[inline]
-    fn word(&mut self) -> Option<Value<'a>> {
-        let rest = &self.text.as_bytes()[self.at..];
+    /// Reads what should be a number, `null`, `true` or `false`, and tells whether it is all digits.
+    #[inline(always)]
+    fn word(&mut self) -> (&'a str, bool) {
+        let (start, rest) = (self.at, &self.text.as_bytes()[self.at..]);
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let length = digits + rest[digits..].iter().take_while(|byte| !is_delimiter(**byte)).count();
-        let word = &self.text[self.at..self.at + length];
-        self.at += length;
-        match word {
-            _ if length == digits && digits > 0 => Some(Value::Literal(Str::Borrowed(word))),
-            "null" => Some(Value::Null),
-            "true" => Some(Value::Bool(true)),
-            "false" => Some(Value::Bool(false)),
-            _ => Some(match number::parse(word)? {
-                number::Parsed::Literal => Value::Literal(Str::Borrowed(word)),
-                number::Parsed::Double(number) => Value::Double(number),
-            }),
-        }
+        let others = rest[digits..].iter().take_while(|byte| !is_delimiter(**byte)).count();
+        self.at += digits + others;
+        (&self.text[start..self.at], digits > 0 && others == 0)
     }
 
     /// Reads from behind the opening quote.
-    #[inline]
-    fn string<const KEEP: bool>(&mut self) -> Option<Str<'a>> {
+    #[inline(always)]
+    fn string(&mut self) -> Option<Cow<'a, str>> {
         let plain = self.plain();
-        if self.text.as_bytes().get(self.at) != Some(&b'"') {
-            return self.escaped::<KEEP>(plain);
-        }
-        self.at += 1;
-        Some(Str::Borrowed(plain))
+        if self.close().is_some() { Some(Cow::Borrowed(plain)) } else { self.escaped(plain).map(Cow::Owned) }
     }
 
-    fn escaped<const KEEP: bool>(&mut self, mut plain: &'a str) -> Option<Str<'a>> {
-        let mut text = String::new();
-        while self.text.as_bytes().get(self.at) == Some(&b'\\') {
-            let (letter, length) = unescape(&self.text[self.at..])?;
-            if KEEP {
-                text.push_str(plain);
-                text.push(letter);
-            }
-            self.at += length;
-            plain = self.plain();
+    #[inline(never)]
+    fn escaped(&mut self, start: &str) -> Option<String> {
+        let mut text = start.to_owned();
+        while self.close().is_none() {
+            text.push(self.escape()?);
+            text.push_str(self.plain());
         }
-        (self.text.as_bytes().get(self.at) == Some(&b'"')).then(|| {
-            self.at += 1;
-            if KEEP { (text + plain).into() } else { Str::Borrowed("") }
-        })
+        Some(text)
+    }
+
+    fn escape(&mut self) -> Option<char> {
+        let (letter, length) =
+            Some(&self.text[self.at..]).filter(|it| it.starts_with('\\')).and_then(unescape)?;
+        self.at += length;
+        Some(letter)
     }
 
     /// Reads up to the next quote, backslash or control character.
-    #[inline]
+    #[inline(always)]
     fn plain(&mut self) -> &'a str {
         const ONES: u64 = u64::MAX / 255;
         // Sets the high bit of the first byte that is less than `limit`, and of none before it.
         let below = |word: u64, limit: u64| word.wrapping_sub(ONES * limit) & !word & (ONES << 7);
         let (bytes, start) = (self.text.as_bytes(), self.at);
-        while let Some(chunk) = bytes[self.at..].first_chunk() {
+        let mut rest = &bytes[start..];
+        let left = loop {
+            let Some((chunk, behind)) = rest.split_first_chunk() else {
+                break rest.iter().skip_while(|byte| !matches!(byte, b'"' | b'\\' | ..0x20)).count();
+            };
             let word = u64::from_le_bytes(*chunk);
             let found = below(word ^ (ONES * 0x22), 1) | below(word ^ (ONES * 0x5C), 1) | below(word, 0x20);
-            self.at += found.trailing_zeros() as usize / 8;
             if found != 0 {
-                return &self.text[start..self.at];
+                break rest.len() - found.trailing_zeros() as usize / 8;
             }
-        }
-        self.at += bytes[self.at..].iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | ..0x20)).count();
+            rest = behind;
+        };
+        self.at = bytes.len() - left;
         &self.text[start..self.at]
     }
 }
