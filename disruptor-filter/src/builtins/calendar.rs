@@ -42,6 +42,10 @@ pub(super) struct Time {
     pub(super) hour: i64,
     pub(super) minute: i64,
     pub(super) second: i64,
+    /// Of a second. Only `gmtime` and `strptime` show it.
+    pub(super) fraction: f64,
+    /// Seconds east of UTC. jq's `strptime` reads and then ignores it.
+    pub(super) offset: i64,
     pub(super) weekday: i64,
     pub(super) yearday: i64,
 }
@@ -76,6 +80,8 @@ impl Time {
             hour: second / 3600,
             minute: second / 60 % 60,
             second: second % 60,
+            fraction: 0.0,
+            offset: 0,
             weekday: weekday(days),
             yearday: days - days_to(year, 0),
         })

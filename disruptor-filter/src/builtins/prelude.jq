@@ -3,7 +3,7 @@
 # Control.
 def error(message): message | error;
 def select(condition): if condition then . else empty end;
-def range(end_): range(0; end_);
+def range(bound): range(0; bound);
 def recurse: recurse(.[]?);
 def recurse(next; condition): recurse(next | if condition then . else empty end);
 def first(results): limit(1; results);

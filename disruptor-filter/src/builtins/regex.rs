@@ -53,7 +53,9 @@ fn compile(pattern: &str, options: RegexOptions) -> Result<Rc<Compiled>, String>
         if let Some(known) = cache.iter().find(|it| it.options == options && it.pattern == pattern) {
             return Ok(Rc::clone(known));
         }
-        let build = || Regex::with_options(pattern, options, Syntax::perl_ng());
+        let new = |pattern: &str| Regex::with_options(pattern, options, Syntax::perl_ng());
+        // An extension: Python's spelling of named groups, which jq refuses.
+        let build = || new(pattern).or_else(|error| new(&pattern.replace("(?P<", "(?<")).map_err(|_| error));
         let regex = if pattern.len() <= SHORT_PATTERN_BYTES { build() } else { on_large_stack(build) };
         let regex = regex.map_err(|error| failure(&error))?;
         let mut names = vec![None; regex.captures_len() + 1];

@@ -12,7 +12,7 @@ pub(super) fn is_space(letter: char) -> bool {
     matches!(letter, ' ' | '\t'..='\r')
 }
 
-/// Returns the time, and the text behind it. An offset from UTC is read and ignored, as in jq.
+/// Returns the time, and the text behind it.
 pub(super) fn parse<'t>(text: &'t str, pattern: &str) -> Option<(Time, &'t str)> {
     let time = Time { year: 1900, weekday: UNKNOWN_WEEKDAY, yearday: UNKNOWN_YEARDAY, ..Time::default() };
     let mut reader = Reader { rest: text, time, ..Reader::default() };
@@ -40,8 +40,16 @@ impl Reader<'_> {
         let mut letters = pattern.chars();
         while let Some(letter) = letters.next() {
             if letter == '%' {
+                // Extensions: `%.f` is an optional point with a fraction, and `%:z` is `%z`.
+                if let Some(rest) = letters.as_str().strip_prefix(".f") {
+                    letters = rest.chars();
+                    if self.rest.starts_with('.') {
+                        self.read(".%f")?;
+                    }
+                    continue;
+                }
                 self.convert(
-                    letters.find(|it| !matches!(it, '_' | '-' | '^' | '#' | '0'..='9' | 'E' | 'O'))?,
+                    letters.find(|it| !matches!(it, '_' | '-' | '^' | '#' | ':' | '0'..='9' | 'E' | 'O'))?,
                 )?;
             } else if is_space(letter) {
                 self.skip_spaces();
@@ -65,6 +73,7 @@ impl Reader<'_> {
             'b' | 'B' | 'h' => self.time.month = self.name(&MONTHS)?,
             'C' => self.century = Some(self.number(0..=99)?),
             'd' | 'e' => self.time.day = self.number(1..=31)?,
+            'f' => self.time.fraction = format!(".{}", self.digits()).parse().ok()?,
             'H' | 'k' => (self.time.hour, self.has_twelve_hours) = (self.number(0..=23)?, false),
             'I' | 'l' => (self.time.hour, self.has_twelve_hours) = (self.number(1..=12)? % 12, true),
             'j' => self.time.yearday = self.number(1..=366)? - 1,
@@ -84,7 +93,7 @@ impl Reader<'_> {
             'Y' => (self.time.year, self.has_short_year) = (self.number(0..=9999)?, false),
             'z' => {
                 self.skip_spaces();
-                self.rest = offset(self.rest)?.1;
+                (self.time.offset, self.rest) = offset(self.rest)?;
             }
             'Z' => self.rest = self.rest.trim_start_matches(is_space).trim_start_matches(|it| !is_space(it)),
             '%' => self.rest = self.rest.strip_prefix('%')?,
@@ -168,7 +177,7 @@ impl Reader<'_> {
 }
 
 /// Reads `Z`, `+hh`, `+hhmm` or `+hh:mm`, and returns the seconds east of UTC, and the text behind it.
-pub(super) fn offset(text: &str) -> Option<(i64, &str)> {
+fn offset(text: &str) -> Option<(i64, &str)> {
     fn two_digits(text: &str) -> Option<(i64, &str)> {
         let (digits, rest) =
             text.split_at_checked(2).filter(|(it, _)| it.bytes().all(|it| it.is_ascii_digit()))?;

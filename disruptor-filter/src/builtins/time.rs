@@ -9,7 +9,7 @@ use crate::value::Value;
 pub(super) const TABLE: Table = &[
     ("gmtime", 0, |input, _| {
         let seconds = input.as_f64().ok_or("gmtime() requires numeric inputs")?;
-        Ok(fields(&at(seconds)?, seconds - seconds.floor()).into())
+        Ok(fields(&Time { fraction: seconds - seconds.floor(), ..at(seconds)? }).into())
     }),
     ("mktime", 0, |input, _| {
         let fields = input.as_array().ok_or("mktime requires array inputs")?;
@@ -28,7 +28,7 @@ pub(super) const TABLE: Table = &[
         let (text, pattern) = both(&input, pattern, NO_STRINGS)?;
         let (time, rest) = parse(text, pattern)?;
         let rest = (!rest.is_empty()).then(|| rest.to_owned().into());
-        Ok(fields(&time, 0.0).into_iter().chain(rest).collect())
+        Ok(fields(&time).into_iter().chain(rest).collect())
     }),
     ("fromdate", 0, |input, _| {
         let text = input.as_str().ok_or(NO_STRINGS)?;
@@ -57,10 +57,10 @@ fn seconds<'a>(time: &Time) -> Outcome<'a> {
     }
 }
 
-fn fields<'a>(time: &Time, fraction: f64) -> Vec<Value<'a>> {
-    let Time { year, month, day, hour, minute, second, weekday, yearday } = *time;
+fn fields<'a>(time: &Time) -> Vec<Value<'a>> {
+    let Time { year, month, day, hour, minute, second, weekday, yearday, .. } = *time;
     let mut fields = [year, month, day, hour, minute, second, weekday, yearday].map(|field| field as f64);
-    fields[5] += fraction;
+    fields[5] += time.fraction;
     fields.map(Value::Double).into()
 }
 
@@ -70,7 +70,7 @@ fn from_fields(given: &[Value<'_>]) -> Option<Time> {
         *field = (value.as_f64().filter(|number| !number.is_nan())? as i32).into();
     }
     let [year, month, day, hour, minute, second, weekday, yearday] = fields;
-    Some(Time { year, month, day, hour, minute, second, weekday, yearday })
+    Some(Time { year, month, day, hour, minute, second, weekday, yearday, ..Time::default() })
 }
 
 fn parse<'t>(text: &'t str, pattern: &str) -> Result<(Time, &'t str), String> {
@@ -82,9 +82,6 @@ fn parse<'t>(text: &'t str, pattern: &str) -> Result<(Time, &'t str), String> {
 /// An extension: jq's `fromdate` fails on a fraction of a second and on an offset, which most events have.
 fn rfc_3339(text: &str) -> Option<f64> {
     let text = text.to_ascii_uppercase();
-    let (time, rest) = ["%FT%T", "%F %T"].into_iter().find_map(|pattern| strptime::parse(&text, pattern))?;
-    let digits = rest.strip_prefix('.').map_or(0, |it| 1 + it.bytes().take_while(u8::is_ascii_digit).count());
-    let fraction = if digits == 0 { 0.0 } else { rest[..digits].parse().ok()? };
-    let (offset, rest) = strptime::offset(&rest[digits..])?;
-    rest.is_empty().then(|| (time.seconds() - offset) as f64 + fraction)
+    let (time, rest) = ["%FT%T%.f%z", "%F %T%.f%z"].iter().find_map(|it| strptime::parse(&text, it))?;
+    rest.is_empty().then(|| (time.seconds() - time.offset) as f64 + time.fraction)
 }

@@ -163,10 +163,11 @@ impl<'a> Machine<'_, 'a> {
             }
             &Node::Assign { path, operator, value } => {
                 self.with(value, scope, input, trail, |value, input, trail| {
+                    let trail = if operator.is_some() { trail.lose() } else { trail };
                     out(self.assign(path, operator, &value, scope, input)?, trail)
                 })
             }
-            &Node::Update { path, update } => out(self.update(path, update, scope, input)?, trail),
+            &Node::Update { path, update } => out(self.update(path, update, scope, input)?, trail.lose()),
             Node::Bind { source, patterns, body } => {
                 self.with(*source, scope, input, trail, |value, input, trail| {
                     self.bind(patterns, scope, value, (input, trail), &mut |scope, (input, trail)| {

@@ -10,6 +10,9 @@ pub(super) trait Trail<'a>: Clone {
 
     /// Goes from `parent` to `child`.
     fn follow(self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self;
+
+    /// Leaves what follows without a path, even if it is the same value.
+    fn lose(self) -> Self;
 }
 
 impl<'a> Trail<'a> for () {
@@ -20,6 +23,9 @@ impl<'a> Trail<'a> for () {
 
     #[inline]
     fn follow(self, _: &Value<'a>, _: &[Value<'a>], _: &Value<'a>) {}
+
+    #[inline]
+    fn lose(self) {}
 }
 
 #[derive(Clone)]
@@ -60,5 +66,9 @@ impl<'a> Trail<'a> for Tracked<'a> {
             self.found = child.clone();
         }
         self
+    }
+
+    fn lose(self) -> Self {
+        Self { found: Vec::new().into(), ..self }
     }
 }

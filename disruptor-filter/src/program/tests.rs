@@ -147,7 +147,7 @@ fn recursion_has_a_limit_and_loops_need_no_stack() {
     {
         assert!(run(filter).expect_err(filter).contains("recursed"), "{filter}");
     }
-    assert_eq!(run("def f: if . < 5000 then (. + 1 | f) + 1 else 0 end; f").as_deref(), Ok("5000"));
+    assert_eq!(run("def f: if . < 10000 then (. + 1 | f) + 1 else 0 end; f").as_deref(), Ok("10000"));
     assert_eq!(run("until(. > 60000; . + 1)").as_deref(), Ok("60001"));
 }
 

@@ -288,12 +288,15 @@ impl<'t> Parser<'t> {
         if builtins::UNSUPPORTED.contains(&name) {
             return "it describes the jq program, and is not supported".to_owned();
         }
+        if is_format(name) {
+            let formats = builtins::signatures().map(|it| it.0).filter(|it| is_format(it));
+            return format!("choose from {}", formats.collect::<Vec<_>>().join(", "));
+        }
         let own = self.names.iter().filter_map(|it| match *it {
             Name::Function { name, .. } | Name::Argument(name) => Some(name),
             _ => None,
         });
-        let known =
-            builtins::signatures().map(|it| it.0 as &str).filter(|it| !it.starts_with('_')).chain(own);
+        let known = builtins::signatures().map(|it| it.0).filter(|it| !it.starts_with('_')).chain(own);
         let most = if name.len() <= 2 { 0 } else { name.len() / 3 };
         let distances = known.map(|it| (strsim::osa_distance(&name.to_lowercase(), &it.to_lowercase()), it));
         match distances.filter(|(distance, _)| *distance <= most).min_by_key(|it| (it.0, it.1 != name)) {
@@ -301,7 +304,6 @@ impl<'t> Parser<'t> {
                 format!("`{name}` takes another number of arguments; they are separated by `;`")
             }
             Some((_, closest)) => format!("write `{closest}`"),
-            None if is_format(name) => "choose a format such as `@json`, `@csv` or `@base64`".to_owned(),
             None => format!("for a field of the event, write `.{name}`"),
         }
     }
