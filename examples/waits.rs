@@ -3,7 +3,7 @@
 //! For each wait, a stage first gets a sparse stream, with an event about every 250 µs, and records how long
 //! each event took. Then it gets a few events with a longer pause before each, and then as many as it can
 //! take. Twenty other stages are idle for a second. Every result is checked. The output is the table in
-//! `docs/waits.md`.
+//! `docs/library/waits.md`.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

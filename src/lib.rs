@@ -43,8 +43,9 @@ pub use disruptor_runtime::*;
 #[doc = include_str!("settings.md")]
 ///
 /// The expression is a [`Pipeline`]: start it with [`run`](Pipeline::run) or [`spawn`](Pipeline::spawn). With
-/// `pub struct Orders;` in front it declares a type instead. The guide (`docs/guide.md`) has examples,
-/// `docs/language.md` is the reference, and `docs/compile-errors.md` has every error.
+/// `pub struct Orders;` in front it declares a type instead. The guide (`docs/library/pipelines.md`) has
+/// examples, `docs/reference/language.md` is the reference, and `docs/reference/compile-errors.md` has every
+/// error.
 // A declarative macro that wraps the procedural one, because only this crate knows its own path, whatever a
 // user renames it to.
 #[macro_export]

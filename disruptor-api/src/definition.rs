@@ -159,7 +159,7 @@ pub enum Consistency {
     Quorum,
 }
 
-/// How a thread waits while it has nothing to do. `docs/waits.md` compares them.
+/// How a thread waits while it has nothing to do. `docs/library/waits.md` compares them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]

@@ -7,7 +7,7 @@ use anstyle::{AnsiColor, Style};
 use disruptor_client::{ConnectionFault, Error, Problem, Refusal, api};
 use disruptor_engine::config::{ConfigError, Document};
 
-/// The exit codes. `docs/command-line.md` lists them.
+/// The exit codes. `docs/server/cli.md` lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
     Failed = 1,
@@ -53,7 +53,8 @@ impl Failure {
         Self { help: Some(help.into()), ..self }
     }
 
-    /// Locates the errors of a definition in its file, where it is at this JSON pointer: `orders.toml:3:1: …`.
+    /// Locates the errors of a definition in its file, where it is at this JSON pointer: `orders.toml:3:1:
+    /// …`.
     pub(crate) fn in_document(mut self, document: &Document, pointer: &str) -> Self {
         self.problems = document.place_all(self.problems.into_iter().map(|it| it.within(pointer)).collect());
         self

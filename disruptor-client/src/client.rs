@@ -12,7 +12,8 @@ use crate::http::{Call, Http};
 
 /// A client of one server. Clones share its connections.
 ///
-/// Every method that calls the server returns an [`Error`] if the server is unreachable or refuses the request.
+/// Every method that calls the server returns an [`Error`] if the server is unreachable or refuses the
+/// request.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) http: Arc<Http>,

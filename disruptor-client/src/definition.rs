@@ -105,7 +105,7 @@ fn to_json(value: &impl Serialize) -> Value {
     with_secrets(value).expect("definitions have only strings as keys")
 }
 
-/// What a stage does. `docs/server-stages.md` describes all kinds, and [`api::StageDefinition`] has their
+/// What a stage does. `docs/server/stages.md` describes all kinds, and [`api::StageDefinition`] has their
 /// options as types.
 #[derive(Clone, PartialEq, Serialize)]
 #[serde(transparent)]

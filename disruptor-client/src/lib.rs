@@ -72,9 +72,9 @@ pub use read::{Events, Lines, Read};
 
 /// Compiles the programs of the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/scaling.md")]
+#[doc = include_str!("../../docs/operating/scaling.md")]
 struct Scaling;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/client.md")]
+#[doc = include_str!("../../docs/server/client.md")]
 struct Guide;

@@ -63,7 +63,7 @@ pub enum Error {
     /// The log in NATS doesn't continue this replica's history.
     #[error(
         "the log in NATS was lost, rolled back or forked; the servers rebuild it from their replicas, see \
-         docs/replication.md, \"When all NATS data is lost\""
+         docs/operating/replication.md, \"When all NATS data is lost\""
     )]
     Log,
     /// Too few replicas answer to acknowledge events, or to tell which has the longest history.

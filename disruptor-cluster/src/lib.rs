@@ -29,8 +29,8 @@ pub use settings::Settings;
 /// Compiles the programs of these pages.
 #[cfg(doctest)]
 mod pages {
-    #[doc = include_str!("../../docs/cluster.md")]
+    #[doc = include_str!("../../docs/operating/membership.md")]
     struct Cluster;
-    #[doc = include_str!("../../docs/replication.md")]
+    #[doc = include_str!("../../docs/operating/replication.md")]
     struct Replication;
 }

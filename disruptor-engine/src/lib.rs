@@ -14,7 +14,7 @@
 //! | copy a stream to other machines | [`replica`] |
 //! | run handlers that are created anew when they fail | [`Engine`], [`Agent`] |
 //!
-//! The guides are `docs/streams.md` and `docs/agents.md`.
+//! The guides are `docs/library/streams.md` and `docs/library/agents.md`.
 
 #![forbid(unsafe_code)]
 

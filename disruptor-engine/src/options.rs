@@ -116,8 +116,8 @@ impl Options {
         Self { commit_after: Some(consumer.into()), ..self }
     }
 
-    /// Opens the stream as a copy of another one. Only a [`Replica`](crate::replica::Replica) can write to it,
-    /// and timers wait, until [`Stream::lead`](crate::Stream::lead) is called.
+    /// Opens the stream as a copy of another one. Only a [`Replica`](crate::replica::Replica) can write to
+    /// it, and timers wait, until [`Stream::lead`](crate::Stream::lead) is called.
     pub fn standby(self) -> Self {
         Self { is_standby: true, ..self }
     }

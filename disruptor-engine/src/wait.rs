@@ -3,7 +3,7 @@
 use disruptor_runtime::dynamic::{Builder, Publication};
 use disruptor_runtime::wait::{Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, Yielding};
 
-/// How a thread waits while it has nothing to do. `docs/waits.md` compares them.
+/// How a thread waits while it has nothing to do. `docs/library/waits.md` compares them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(
     feature = "config",

@@ -133,7 +133,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The format of new files. Raise it whenever their layout, that of the runtime's words, or the meaning
-    /// of their locks changes. `docs/processes.md` lists the versions.
+    /// of their locks changes. `docs/library/processes.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
             Self::Ring => 2,

@@ -35,8 +35,8 @@
 //! # }
 //! ```
 //!
-//! `docs/processes.md` is the guide. This crate works on Linux; elsewhere `create` and `attach` return an
-//! error.
+//! `docs/library/processes.md` is the guide. This crate works on Linux; elsewhere `create` and `attach`
+//! return an error.
 
 // The derive macro names this crate.
 extern crate self as disruptor_ipc;

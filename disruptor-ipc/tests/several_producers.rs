@@ -1,5 +1,5 @@
-//! Two producers of one process share a ring, and the process is killed at every step. Another process goes on
-//! behind what they have published, and skips what they were writing.
+//! Two producers of one process share a ring, and the process is killed at every step. Another process goes
+//! on behind what they have published, and skips what they were writing.
 #![cfg(target_os = "linux")]
 
 use std::sync::{Arc, Mutex};

@@ -73,8 +73,8 @@ impl Extend<u8> for Encoder<'_> {
     }
 }
 
-/// An event that can be journaled. In one build, equal events must encode to equal bytes: the journal compares
-/// them when a shared ring delivers an event again.
+/// An event that can be journaled. In one build, equal events must encode to equal bytes: the journal
+/// compares them when a shared ring delivers an event again.
 ///
 /// ```
 /// use disruptor_journal::{BoxError, Encode, Encoder};

@@ -21,7 +21,7 @@
 //! ```
 //!
 //! In a pipeline [`Journal`] is a handler, or `journal(&raw, end_of_batch) = journal.stage();`. The guide is
-//! `docs/journal.md`, the format byte by byte `docs/journal-format.md`.
+//! `docs/library/journal.md`, the format byte by byte `docs/reference/journal-format.md`.
 //!
 //! # What is promised
 //! With [`SyncPolicy::Batch`], an event that a later stage has seen is on the disk. After a crash of the

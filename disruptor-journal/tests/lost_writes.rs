@@ -251,7 +251,8 @@ fn events_that_a_disk_refused_never_count_as_durable() {
                 // The amount of room decides whether the journal's writes fail or the file system's own.
                 let is_opened = (0..8).any(|more| check(kind, sync, next, 8 * MIB + more * (20 << 10)));
                 if !is_opened && (kind.0, sync, next) == ("ext4", SyncPolicy::None, Opener::Reader) {
-                    // Linux 7.3 refuses to read what it couldn't write. `check` has read it after a new mount.
+                    // Linux 7.3 refuses to read what it couldn't write. `check` has read it after a new
+                    // mount.
                     println!("ext4 without syncs was read only after a new mount");
                     continue;
                 }

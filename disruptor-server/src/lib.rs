@@ -52,5 +52,5 @@ pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
 /// Compiles the program of this page.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/server.md")]
+#[doc = include_str!("../../docs/server/http.md")]
 struct Page;

@@ -233,8 +233,8 @@ impl Server {
         self.running.take().map_or(Ok(()), |running| outside_runtime(|| running.stop(limit)))
     }
 
-    /// Does what [`stop`](Self::stop) does, without blocking the thread. Use it in an async program, above all
-    /// if a stage waits for one of its tasks. Once the future was polled, the server stops even if it is
+    /// Does what [`stop`](Self::stop) does, without blocking the thread. Use it in an async program, above
+    /// all if a stage waits for one of its tasks. Once the future was polled, the server stops even if it is
     /// dropped.
     ///
     /// # Errors

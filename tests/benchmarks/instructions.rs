@@ -21,7 +21,7 @@ use counts::{Counts, Figure, figures};
 use measures::{Counted, MEASURES};
 
 const FILE: &str = include_str!("../../benches/instructions/baseline.txt");
-const PAGE: &str = include_str!("../../docs/performance.md");
+const PAGE: &str = include_str!("../../docs/operating/tuning.md");
 
 /// Returns the counts of a run in which each event takes ten instructions and each batch 640 more.
 fn counted(events: u64) -> Vec<Counts> {
@@ -127,7 +127,7 @@ fn the_documentation_matches_the_baseline() {
     let page = with_table(PAGE, &table(&figures)).expect("the page has a place for it");
     assert!(
         page == PAGE,
-        "docs/performance.md has other figures than the baseline: run `ci/instructions --accept`"
+        "docs/operating/tuning.md has other figures than the baseline: run `ci/instructions --accept`"
     );
     assert!(with_table("no marks", "").is_err());
 }

@@ -1,4 +1,5 @@
-//! `docs/soundness.md` has exactly one row for each piece of `unsafe` and each atomic operation in the code.
+//! `docs/internals/soundness.md` has exactly one row for each piece of `unsafe` and each atomic operation in
+//! the code.
 #![forbid(unsafe_code)]
 
 mod circles;
@@ -31,8 +32,8 @@ fn missing(from: &Inventory, there: &Inventory) -> String {
 #[track_caller]
 fn assert_same(code: &Inventory, page: &Inventory) {
     let (unwritten, unfounded) = (missing(code, page), missing(page, code));
-    assert!(unwritten.is_empty(), "docs/soundness.md lacks what the code has:{unwritten}");
-    assert!(unfounded.is_empty(), "docs/soundness.md has what the code lacks:{unfounded}");
+    assert!(unwritten.is_empty(), "docs/internals/soundness.md lacks what the code has:{unwritten}");
+    assert!(unfounded.is_empty(), "docs/internals/soundness.md has what the code lacks:{unfounded}");
 }
 
 /// Returns the project's folder.
@@ -44,7 +45,7 @@ fn root() -> PathBuf {
 }
 
 fn the_page() -> page::Page {
-    let text = std::fs::read_to_string(root().join("docs/soundness.md")).expect("the page");
+    let text = std::fs::read_to_string(root().join("docs/internals/soundness.md")).expect("the page");
     page::read(&text)
 }
 
@@ -66,7 +67,7 @@ fn every_atomic_operation_has_a_row_in_the_soundness_page() {
 fn every_check_named_in_the_soundness_page_exists() {
     let names = source::names(&root());
     let lost: Vec<_> = the_page().checks.into_iter().filter(|check| !names.contains(check)).collect();
-    assert!(lost.is_empty(), "docs/soundness.md names checks that there are not: {lost:?}");
+    assert!(lost.is_empty(), "docs/internals/soundness.md names checks that there are not: {lost:?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Reads the rows of `docs/soundness.md`.
+//! Reads the rows of `docs/internals/soundness.md`.
 
 use crate::Inventory;
 

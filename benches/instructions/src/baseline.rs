@@ -96,7 +96,7 @@ pub fn grown(was: f64, is: f64) -> f64 {
 pub fn written(compiler: &str, figures: &[Figure]) -> String {
     let mut text = format!(
         "# Instructions of the hot path, counted by valgrind. `{ACCEPT}` writes this file.\n\
-         # docs/performance.md says what each figure is.\n\
+         # docs/operating/tuning.md says what each figure is.\n\
          {compiler}\n\n"
     );
     for (measure, figure) in figures {

@@ -11,7 +11,7 @@ use instructions::{Baseline, Counts, EVENTS, Figure, compiler, figures, grown, t
 use serde::Deserialize;
 
 const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/baseline.txt");
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/performance.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/tuning.md");
 
 fn main() -> ExitCode {
     match check() {
@@ -89,7 +89,7 @@ fn accept(compiler: &str, figures: &[Figure]) -> Result<(), String> {
         fs::write(path, text).map_err(|error| format!("{path}: {error}"))?;
     }
     println!(
-        "instructions: benches/instructions/baseline.txt and docs/performance.md now have the figures \
+        "instructions: benches/instructions/baseline.txt and docs/operating/tuning.md now have the figures \
          of {compiler}"
     );
     Ok(())

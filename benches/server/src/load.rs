@@ -182,8 +182,8 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
     Ok(arrivals.join().expect("no panic")?)
 }
 
-/// Returns the times at which the whole machine stood still, which a virtual one does when its host gives it no
-/// processor. Only a thread that goes before all others can tell them from a busy machine, so this returns
+/// Returns the times at which the whole machine stood still, which a virtual one does when its host gives it
+/// no processor. Only a thread that goes before all others can tell them from a busy machine, so this returns
 /// `None` if the user may not have such a thread.
 fn find_pauses(has_ended: &AtomicBool) -> Option<Vec<Span>> {
     let thread = std::fs::read_link("/proc/thread-self").ok()?;

@@ -1,4 +1,4 @@
-//! The figures in `docs/benchmarks/figures.json`, from which the page is drawn.
+//! The figures in `docs/reference/benchmarks/figures.json`, from which the page is drawn.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
 //! `cargo xtask bench`: one command that measures this project beside its peers, and writes
-//! `docs/benchmarks.md`.
+//! `docs/reference/benchmarks.md`.
 //!
 //! It builds `benches/compare` and, if Java and LMAX's library are installed, `benches/lmax`, and runs them
 //! as processes in interleaved rounds. The page and its charts are drawn only from the figures in
-//! `docs/benchmarks/figures.json`; `cargo xtask report` draws them again without measuring.
+//! `docs/reference/benchmarks/figures.json`; `cargo xtask report` draws them again without measuring.
 
 mod bench;
 mod chart;

@@ -30,7 +30,7 @@ pub(crate) struct Serve {
     /// A file with settings and pipelines: see `disruptor config example`
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Join a cluster: pipelines can have copies on its other servers. See docs/cluster.md
+    /// Join a cluster: pipelines can have copies on its other servers. See docs/operating/membership.md
     #[arg(long)]
     cluster: bool,
     /// This server's name in the cluster [default: that of the machine]

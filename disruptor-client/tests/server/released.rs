@@ -1,5 +1,6 @@
-//! Uses the types that have moved to `disruptor-api`, or have become views of it, as a program for 63fbeac can.
-//! `ci/semver` can't follow a type into another crate, and leaves those that are named here to this file.
+//! Uses the types that have moved to `disruptor-api`, or have become views of it, as a program for 63fbeac
+//! can. `ci/semver` can't follow a type into another crate, and leaves those that are named here to this
+//! file.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};

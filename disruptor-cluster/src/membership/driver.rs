@@ -215,8 +215,8 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Looks the seeds' names up for as long as the node looks for others. It holds the node only between that, so
-/// a slow name server doesn't delay the end.
+/// Looks the seeds' names up for as long as the node looks for others. It holds the node only between that,
+/// so a slow name server doesn't delay the end.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {

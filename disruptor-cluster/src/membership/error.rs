@@ -72,7 +72,8 @@ pub enum Error {
         /// How long this node waited.
         waited: Duration,
     },
-    /// A living node has this name. It keeps it, and this node stays out of the cluster until that one leaves.
+    /// A living node has this name. It keeps it, and this node stays out of the cluster until that one
+    /// leaves.
     #[error("the node at {address} is already called `{name}`: give this one another name, or stop that one")]
     NameTaken {
         /// The name.

@@ -68,8 +68,8 @@ impl Membership {
         self.shared.lock().members()
     }
 
-    /// Waits until the list differs from `seen` in any way, and returns it. Returns nothing if it doesn't within
-    /// this time.
+    /// Waits until the list differs from `seen` in any way, and returns it. Returns nothing if it doesn't
+    /// within this time.
     pub fn watch(&self, seen: &Members, timeout: Duration) -> Option<Members> {
         let begin = Instant::now();
         let mut inner = self.shared.lock();
@@ -88,8 +88,8 @@ impl Membership {
         inner.node.problem().filter(|_| inner.node.is_searching()).cloned()
     }
 
-    /// Joins the cluster of this node, given as `host:port`, and copies its list of nodes. A node that has left
-    /// can join again.
+    /// Joins the cluster of this node, given as `host:port`, and copies its list of nodes. A node that has
+    /// left can join again.
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
@@ -145,8 +145,8 @@ impl Membership {
 
     /// Replaces the secrets. The first one encrypts from now on; packets under the others are read, too.
     ///
-    /// To change the secret of a running cluster, add the new one at the end on all nodes, then put it first on
-    /// all nodes, then remove the old one.
+    /// To change the secret of a running cluster, add the new one at the end on all nodes, then put it first
+    /// on all nodes, then remove the old one.
     pub fn set_secrets(&self, secrets: &[Secret]) -> Result<(), Error> {
         if let Some(address) = self.exposed.filter(|_| secrets.is_empty()) {
             return Err(Error::Unprotected { address });

@@ -35,8 +35,8 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = u64;
 
-    /// Without this, the library takes no new identity by itself. Two nodes with the same name would otherwise
-    /// replace each other for ever; instead, the node first looks who has its name.
+    /// Without this, the library takes no new identity by itself. Two nodes with the same name would
+    /// otherwise replace each other for ever; instead, the node first looks who has its name.
     fn renew(&self) -> Option<Self> {
         None
     }

@@ -26,8 +26,8 @@ pub(super) const SEAL: usize = 2 + NONCE + 16;
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// Derives a key from at least 16 bytes that nobody can guess: `openssl rand -base64 32` makes some. White
-    /// space at both ends doesn't count, so a file may end with a line feed.
+    /// Derives a key from at least 16 bytes that nobody can guess: `openssl rand -base64 32` makes some.
+    /// White space at both ends doesn't count, so a file may end with a line feed.
     pub fn new(secret: impl AsRef<[u8]>) -> Result<Self, Error> {
         let secret = secret.as_ref().trim_ascii();
         if secret.len() < 16 {

@@ -52,13 +52,14 @@ impl Settings {
         }
     }
 
-    /// Sets the address at which other nodes reach this one, where that isn't the address on which it listens.
+    /// Sets the address at which other nodes reach this one, where that isn't the address on which it
+    /// listens.
     pub fn advertise(self, address: SocketAddr) -> Self {
         Self { advertise: Some(address), ..self }
     }
 
-    /// Adds a node to join, as `host:port`. The node asks its seeds whenever it knows no other living node, so
-    /// they may start later. A node ignores itself here: all can have the same list.
+    /// Adds a node to join, as `host:port`. The node asks its seeds whenever it knows no other living node,
+    /// so they may start later. A node ignores itself here: all can have the same list.
     pub fn seed(mut self, seed: impl Into<String>) -> Self {
         self.seeds.push(seed.into());
         self
@@ -100,8 +101,8 @@ impl Settings {
         Self { forget_after: time, ..self }
     }
 
-    /// Sets the largest UDP payload in bytes, from 548 to 1,400. It must be the same on all nodes. The default
-    /// of 1,232 fits into every IPv6 network.
+    /// Sets the largest UDP payload in bytes, from 548 to 1,400. It must be the same on all nodes. The
+    /// default of 1,232 fits into every IPv6 network.
     pub fn packet_size(self, bytes: usize) -> Self {
         Self { packet_size: bytes, ..self }
     }

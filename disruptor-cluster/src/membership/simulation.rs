@@ -273,7 +273,8 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
     Cost { intervals: time.as_secs_f64(), mean, most: *network.sent.iter().max().unwrap() }
 }
 
-/// `docs/cluster.md` states these limits. More seeds find the spread: `SEEDS=20 cargo test … -- --nocapture`.
+/// `docs/operating/membership.md` states these limits. More seeds find the spread: `SEEDS=20 cargo test … --
+/// --nocapture`.
 #[test]
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());

@@ -76,13 +76,14 @@ impl Backlog {
         self.records.is_empty()
     }
 
-    /// Removes the first record, unless it is about events from `sent` on: those must be in the log before it.
+    /// Removes the first record, unless it is about events from `sent` on: those must be in the log before
+    /// it.
     pub(super) fn take(&mut self, sent: Sequence) -> Option<Record> {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }
 
-    /// Returns a lost record to the front of the backlog. If it has more than about `size` bytes, because NATS
-    /// has lowered its limit, it becomes several.
+    /// Returns a lost record to the front of the backlog. If it has more than about `size` bytes, because
+    /// NATS has lowered its limit, it becomes several.
     pub(super) fn put_back(&mut self, record: Record, size: usize) {
         let smaller: Vec<_> = match record {
             Record::State(part) => split(&part, size).map(Record::State).collect(),

@@ -79,7 +79,8 @@ impl StreamCopy<'_> {
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
             return Ok(if is_resolved { Step::After(Next::Anew(0)) } else { diverged });
         }
-        // After a crash, a leader doesn't know its last acknowledgements, and no majority has vouched for them.
+        // After a crash, a leader doesn't know its last acknowledgements, and no majority has vouched for
+        // them.
         let may_be_acknowledged =
             self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
         if common < end && may_be_acknowledged {

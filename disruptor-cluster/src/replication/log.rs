@@ -165,8 +165,8 @@ impl Log {
         Ok((last, last >= place.log))
     }
 
-    /// Lets another server lead the log if this one does. Only that server's loss would stop all writes, for 4
-    /// to 9 seconds, which no setting of nats-server shortens.
+    /// Lets another server lead the log if this one does. Only that server's loss would stop all writes, for
+    /// 4 to 9 seconds, which no setting of nats-server shortens.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
         let is_there = |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < SILENT;

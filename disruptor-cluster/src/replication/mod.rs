@@ -60,8 +60,8 @@ pub enum Consistency {
     Quorum,
 }
 
-/// Returns the `id` with which the copy in this directory was [started](Replication::start), or `None` if there
-/// is no copy.
+/// Returns the `id` with which the copy in this directory was [started](Replication::start), or `None` if
+/// there is no copy.
 #[must_use]
 pub fn copy_id(directory: &Path) -> Option<u64> {
     place::Place::stored(directory).ok().flatten().map(|place| place.id)

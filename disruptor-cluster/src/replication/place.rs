@@ -33,7 +33,8 @@ pub(crate) struct Place {
     /// Whether a record of another epoch has come since that leader's first one.
     #[serde(default)]
     pub(crate) is_interrupted: bool,
-    /// Whether the log alone can't bring this copy up to date. The events below `next` are right all the same.
+    /// Whether the log alone can't bring this copy up to date. The events below `next` are right all the
+    /// same.
     #[serde(default)]
     pub(crate) needs_snapshot: bool,
     /// The checksum of the last record that counts, if it has one.

@@ -12,8 +12,8 @@ const PAUSE: Duration = Duration::from_micros(100);
 /// A stage that publishes the events of a pipeline to a stream. Later stages see a batch once the stream has
 /// committed it, as its [`Consistency`](super::Consistency) says.
 ///
-/// Every error is [`Fatal`], so the pipeline ends when this node no longer leads. `docs/replication.md` has a
-/// whole program.
+/// Every error is [`Fatal`], so the pipeline ends when this node no longer leads.
+/// `docs/operating/replication.md` has a whole program.
 #[derive(Debug)]
 pub struct Replicate {
     publisher: Publisher,

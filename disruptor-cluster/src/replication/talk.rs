@@ -62,7 +62,8 @@ pub(super) struct Ack {
 pub(super) enum Ask {
     /// What earlier versions ask instead of [`Stored`](Self::Stored). The response is a record of events.
     Events { from: Sequence },
-    /// What earlier versions ask instead of a snapshot. It gets no response, and keeps the numbers of the others.
+    /// What earlier versions ask instead of a snapshot. It gets no response, and keeps the numbers of the
+    /// others.
     Progress,
     /// To hand over to this node. There is no response but the handover itself.
     Handover { to: String },

@@ -67,7 +67,8 @@ impl Voters {
         self.reached(voters, (), |_| Some(())).is_some()
     }
 
-    /// Returns the sequence below which a majority has the events on its disks. The log has those below `next`.
+    /// Returns the sequence below which a majority has the events on its disks. The log has those below
+    /// `next`.
     pub(super) fn synced(&self, voters: &[String], next: Sequence) -> Option<Sequence> {
         self.reached(voters, next, |ack| Some(ack.next?.min(next)))
     }
@@ -106,8 +107,8 @@ impl Voters {
         able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
     }
 
-    /// Returns the voters with one change that is due. Only one at a time keeps the majorities before and after
-    /// it overlapping. A replica that has the events below `recent` counts as caught up.
+    /// Returns the voters with one change that is due. Only one at a time keeps the majorities before and
+    /// after it overlapping. A replica that has the events below `recent` counts as caught up.
     pub(super) fn change(
         &self,
         voters: &[String],

@@ -1,4 +1,5 @@
-//! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster -- --include-ignored`.
+//! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster --
+//! --include-ignored`.
 
 mod nodes;
 mod recovery;

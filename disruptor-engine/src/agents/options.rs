@@ -124,8 +124,9 @@ impl<M: MessageType> AgentOptions<M> {
         Self { on_dead_letter: Some(Box::new(hook)), ..self }
     }
 
-    /// Makes the message with this sequence a dead letter without decoding or handling it. This is the way past
-    /// a message at which a durable agent has [halted](crate::AgentStatus::halted). An engine in memory ignores it.
+    /// Makes the message with this sequence a dead letter without decoding or handling it. This is the way
+    /// past a message at which a durable agent has [halted](crate::AgentStatus::halted). An engine in memory
+    /// ignores it.
     pub fn give_up_on(mut self, message: Sequence) -> Self {
         self.given_up.push(message);
         self

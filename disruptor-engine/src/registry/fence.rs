@@ -46,7 +46,8 @@ impl Fence {
     /// Takes over from the previous owner, after its write in progress.
     pub(super) fn take_over(stream: &Path) -> Self {
         let (path, token) = (stream.join("owner"), fastrand::u64(..).to_le_bytes());
-        // A full disk must not keep the stream from opening. Without a token, nothing is written after it closes.
+        // A full disk must not keep the stream from opening. Without a token, nothing is written after it
+        // closes.
         let written = Locked::open(&path, true).and_then(|file| file.0.write_all_at(&token, 0));
         Self { path, access: RwLock::new(Access { is_open: true, token: written.ok().map(|()| token) }) }
     }

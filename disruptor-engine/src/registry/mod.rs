@@ -127,8 +127,8 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Returns the outcomes from `from` to the position or to `limit`, up to about `max_bytes`, and the sequence
-    /// at which they end. The counts follow them if that is the position.
+    /// Returns the outcomes from `from` to the position or to `limit`, up to about `max_bytes`, and the
+    /// sequence at which they end. The counts follow them if that is the position.
     pub(crate) fn export(
         &self,
         from: Sequence,

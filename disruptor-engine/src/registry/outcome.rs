@@ -124,7 +124,8 @@ impl Exceptions {
         (records, to)
     }
 
-    /// Replaces the exceptions from `from` on by those of another stream. Returns the counts that follow them.
+    /// Replaces the exceptions from `from` on by those of another stream. Returns the counts that follow
+    /// them.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         let mut new = BTreeMap::new();
         while let Some((sequence, outcome)) = decode(&mut records) {

@@ -15,8 +15,8 @@ use crate::{ConsumeError, Error, Options, files};
 /// must be closed. The journal keeps what it removes in files whose names end with `.cut`.
 ///
 /// # Errors
-/// Returns [`ConsumeError::Gone`] if retention has removed that event, and [`ConsumeError::Stream`] if the stream is
-/// open or can't be written. An interrupted cut can be repeated.
+/// Returns [`ConsumeError::Gone`] if retention has removed that event, and [`ConsumeError::Stream`] if the
+/// stream is open or can't be written. An interrupted cut can be repeated.
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let path = directory.join("journal");

@@ -1,7 +1,7 @@
 //! Copies of a stream on other machines.
 //!
-//! The stream that leads has a [`Source`], which reads stored events as they are. A [`Replica`] writes them to
-//! a stream that was opened as a [standby](crate::Options::standby), with the same sequences. The
+//! The stream that leads has a [`Source`], which reads stored events as they are. A [`Replica`] writes them
+//! to a stream that was opened as a [standby](crate::Options::standby), with the same sequences. The
 //! [`Progress`] and the [`SavedState`] of named consumers go the same way, so that they continue on the other
 //! machine. How all this travels is up to the user of this module; the crate `disruptor-cluster` does it.
 //!

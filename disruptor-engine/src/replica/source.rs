@@ -74,8 +74,8 @@ impl Source {
         self.consumer.wait_async().await
     }
 
-    /// Reads the events that are there, up to `most` bytes. The batch has none if none are there, and a single
-    /// event if that is larger.
+    /// Reads the events that are there, up to `most` bytes. The batch has none if none are there, and a
+    /// single event if that is larger.
     ///
     /// # Errors
     /// As [`Consumer::next`].

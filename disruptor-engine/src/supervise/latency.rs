@@ -65,8 +65,8 @@ impl LatencyHistogram {
         self.sum
     }
 
-    /// Returns the buckets for Prometheus: bounds from 10 µs to 50 s, each with the number of events that took
-    /// no longer.
+    /// Returns the buckets for Prometheus: bounds from 10 µs to 50 s, each with the number of events that
+    /// took no longer.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         let bounds = (3..10).flat_map(|power| [10, 25, 50].map(|step| step * 10_u64.pow(power)));
         bounds.map(|nanos| (Duration::from_nanos(nanos), self.nanos.count_between(0, nanos)))

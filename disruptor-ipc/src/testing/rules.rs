@@ -17,8 +17,8 @@ pub enum Rule {
     SameCursor,
     /// The state of a ring only moves forward.
     StatesMoveForward,
-    /// Sequences never fall: those of published events, also after a restart of the producer, and those that a
-    /// handler gets from one process.
+    /// Sequences never fall: those of published events, also after a restart of the producer, and those that
+    /// a handler gets from one process.
     SequencesNeverFall,
     /// Every wait ends.
     NoEndlessWait,

@@ -33,7 +33,8 @@ fn stored(folder: &Path) -> Vec<u64> {
 
 fn ignore(_: &u64, _: i64, _: bool) {}
 
-/// Dies at the end of a batch that reaches this event: after the journal has stored it, and before that counts.
+/// Dies at the end of a batch that reaches this event: after the journal has stored it, and before that
+/// counts.
 fn die_at(last: u64, event: u64, end_of_batch: bool) {
     if end_of_batch && event >= last {
         std::process::exit(0);

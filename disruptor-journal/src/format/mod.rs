@@ -1,4 +1,4 @@
-//! The files of a journal, byte by byte. `docs/journal-format.md` describes the same in words.
+//! The files of a journal, byte by byte. `docs/reference/journal-format.md` describes the same in words.
 
 pub(crate) mod frame;
 pub(crate) mod names;

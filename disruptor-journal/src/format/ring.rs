@@ -1,5 +1,5 @@
 //! The file `ring`, which ties the present batch of a shared ring to the journal's sequences.
-//! `docs/journal-format.md` has its bytes.
+//! `docs/reference/journal-format.md` has its bytes.
 //!
 //! It is never synced: it has to outlive a process, but not the ring, which a reboot removes.
 

@@ -12,7 +12,8 @@ impl Replay {
     /// # Errors
     /// [`Error::Closed`] if the pipeline has ended; [`Error::Decode`], where the event isn't published;
     /// [`Error::RingInUse`] if the replay is that of [`resume`](crate::Journal::resume) and the ring is a
-    /// shared one that has had events before; otherwise as [`next_event`](Self::next_event). Earlier events stay published.
+    /// shared one that has had events before; otherwise as [`next_event`](Self::next_event). Earlier events
+    /// stay published.
     pub fn replay_into<P>(&mut self, producer: &mut P) -> Result<u64, Error>
     where
         P: Publisher<Event: Decode>,

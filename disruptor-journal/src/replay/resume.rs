@@ -88,8 +88,8 @@ impl Resuming {
     /// Checks that an event is the expected one. `slot` is its sequence in the ring, if the stage knows that.
     /// Returns true after the last one.
     ///
-    /// An event that the replay has decoded into its place needs no comparison, so a newer build may encode it
-    /// in another way.
+    /// An event that the replay has decoded into its place needs no comparison, so a newer build may encode
+    /// it in another way.
     pub(crate) fn pass(
         &mut self,
         slot: Option<Sequence>,

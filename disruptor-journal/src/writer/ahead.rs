@@ -3,7 +3,7 @@
 //! Pieces have whole blocks, and the rest of a block goes with the next piece, so no two pieces write the
 //! same block. They may reach the disk in any order, and become durable with the one sync at the end of the
 //! batch. Until then recovery treats them as a torn write: `durable` in each frame is where the batch begins
-//! (`docs/journal-format.md`).
+//! (`docs/reference/journal-format.md`).
 
 use disruptor_runtime::Sequence;
 

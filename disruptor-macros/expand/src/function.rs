@@ -1,4 +1,5 @@
-//! Handlers that a named pipeline gets as fields, for stages with an argument list: functions, or `Elsewhere`.
+//! Handlers that a named pipeline gets as fields, for stages with an argument list: functions, or
+//! `Elsewhere`.
 //!
 //! Each such stage has a trait that binds both kinds. `Orders { risk: Elsewhere, … }` therefore needs no
 //! function, and the program gets back the value that it passed in.

@@ -72,7 +72,7 @@
 //! its list of upstream stages. There is no cost per event, unless its handler is [boxed](Stage::boxed). A
 //! producer takes a lock when it has used up its known free slots; a single producer also takes it once per
 //! lap of the ring. If any stage has a blocking wait strategy, all stages send wake-ups. Events must be
-//! `Sync`, and stages are never fused. The page `docs/builder.md` of the repository has measurements.
+//! `Sync`, and stages are never fused. The page `docs/library/builder.md` of the repository has measurements.
 //!
 //! Stage names and requested topologies are interned for the life of the process. A pipeline that keeps
 //! adding stages under new names therefore keeps using more memory.

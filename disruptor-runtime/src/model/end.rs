@@ -72,7 +72,7 @@ impl<P: Publication + 'static> Ending<P> {
     }
 
     /// Starts a thread that drains the pipeline. A halt isn't possible here, because loom orders its flag and
-    /// the producer's store in a way that no processor does (docs/models.md).
+    /// the producer's store in a way that no processor does (docs/internals/models.md).
     fn closer(&self) -> thread::JoinHandle<()> {
         let memory = Arc::clone(&self.memory);
         thread::spawn(move || memory.close())

@@ -4,7 +4,7 @@
 //! The models use the real code, not copies: the real memory with a ring of two slots, real producers, and
 //! threads that run the real stage loop. Built pipelines are used through the public interface. Only the
 //! start of a pipeline, where threads rendezvous before the first event, isn't explored. Each model states
-//! its bounds; `docs/models.md` lists the bounds that all models share.
+//! its bounds; `docs/internals/models.md` lists the bounds that all models share.
 //!
 //! The events are loom cells. A model fails if two threads access a slot without an ordering between them, or
 //! if a thread waits forever. A stage catches panics, including loom's; [`Model::ends_well`] detects them.

@@ -10,7 +10,7 @@ use crate::memory::{AnyMemory, Memory};
 use crate::publication::Publication;
 
 /// A single producer checks for room, and for a close, once per this many batches. 8, 16 and 32 were about
-/// equally fast (docs/performance.md).
+/// equally fast (docs/operating/tuning.md).
 const BATCHES_PER_CHECK: usize = 16;
 
 /// The ring must hold this many such claims. Otherwise the producer checks for each batch, for the reason

@@ -10,12 +10,12 @@ use crate::publication::{Claimant, Publication};
 use crate::sync::black_box;
 
 /// A single producer checks for room, and for a close, once per this many events. Of 8, 16 and 32, 32 was the
-/// fastest (docs/performance.md); with more, it would notice a close later.
+/// fastest (docs/operating/tuning.md); with more, it would notice a close later.
 const STRETCH: usize = 32;
 
 /// In smaller rings the producer checks for each event. It constantly waits for room in such rings, and
 /// waiting for a whole stretch makes it late for the first free slot: with spinning waits it was half as fast
-/// with 16 slots, and equally fast from 256 on (docs/performance.md).
+/// with 16 slots, and equally fast from 256 on (docs/operating/tuning.md).
 const MIN_RING: usize = 2048;
 
 impl<Types: ProducerTypes> Producer<Types> {

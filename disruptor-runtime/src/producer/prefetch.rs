@@ -10,7 +10,7 @@ use crate::memory::Memory;
 use crate::prefetch::{LINE, prefetch};
 
 /// Prefetch distance in bytes. Of 4, 8, 16 and 20 lines, 8 was the fastest, or close to it
-/// (docs/performance.md).
+/// (docs/operating/tuning.md).
 const DISTANCE_BYTES: usize = 8 * LINE;
 /// Size of the largest event to prefetch. It made no difference at 256 bytes, and took 6 % more time at
 /// 1,024.

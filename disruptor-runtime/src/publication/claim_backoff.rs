@@ -16,7 +16,7 @@ use crate::Sequence;
 use crate::sync::{Stopwatch, of_thread, spin_for};
 
 /// A producer that claims a multiple of this sequence backs off before its next claim, if others have claimed
-/// since its last one. Of 4 to 64, 8 was the best, or close to it (docs/performance.md).
+/// since its last one. Of 4 to 64, 8 was the best, or close to it (docs/operating/tuning.md).
 pub(super) const BACK_OFF_EVERY: Sequence = 8;
 /// Length of a back-off, in contended claims.
 const BACK_OFF: u32 = 100;

@@ -61,8 +61,8 @@ pub unsafe trait Publication: Send + Sync {
         Self: Sized;
 
     /// Takes over from producers whose process has died, and ends the claims that they haven't published. All
-    /// stages have left the slots below `left`. Calls `restore` for each sequence whose slot the producers may
-    /// have been writing. Call this before the next producer joins.
+    /// stages have left the slots below `left`. Calls `restore` for each sequence whose slot the producers
+    /// may have been writing. Call this before the next producer joins.
     fn take_over(&self, left: Sequence, restore: &mut dyn FnMut(Sequence));
 
     /// Makes the stream begin at this sequence. Call this before any producer joins.

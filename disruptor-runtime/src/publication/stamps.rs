@@ -190,7 +190,8 @@ impl<'a> Published<'a> {
         let settled = last.map_or(claims.start, |last| last + 1);
         let published =
             |from| Some(self.poll(from, settled)).filter(|word| word & HALT == 0).map(progress::count);
-        // A stage may have stopped in the middle of a batch, so the first search has no beginning to look for.
+        // A stage may have stopped in the middle of a batch, so the first search has no beginning to look
+        // for.
         let mut next = published(claims.start)?;
         while next < settled {
             let begins_here = |sequence| {

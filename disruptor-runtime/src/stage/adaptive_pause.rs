@@ -59,7 +59,7 @@ impl Source {
 
 /// With batches of this size or larger, the stage and the writer don't run in lockstep.
 const LARGE_BATCH: i64 = 512;
-/// The best of 0.4 to 12 µs: docs/performance.md.
+/// The best of 0.4 to 12 µs: docs/operating/tuning.md.
 const REST: Duration = Duration::from_micros(2);
 /// The number of small batches in a turn. The stage reads the clock at each turn's end.
 const TURN: u32 = 32;

@@ -234,7 +234,7 @@ where
 /// several producers' stamps are read shortly before their slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
     // Of 256 to a whole ring, this was the fastest for rings of 8,192 and 65,536 events of 8 to 32 bytes:
-    // docs/performance.md.
+    // docs/operating/tuning.md.
     const MAX_EVENTS: usize = 2048;
     const MAX_BYTES: usize = 64 << 10;
     const MIN_EVENTS: usize = 64;

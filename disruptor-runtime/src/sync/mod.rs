@@ -1,6 +1,6 @@
 //! The only source of atomics, fences, cells, locks, threads and hints in this crate, so that a model checker
-//! can replace them: what ships is what is checked (`docs/models.md`). A test ensures that no other module
-//! uses the standard library's.
+//! can replace them: what ships is what is checked (`docs/internals/models.md`). A test ensures that no other
+//! module uses the standard library's.
 //!
 //! | build | module | provides |
 //! |---|---|---|

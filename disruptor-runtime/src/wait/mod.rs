@@ -15,7 +15,7 @@
 //! kernel's timer slack. A single producer pays only for waking a stage that had no events for 10 ms. With
 //! several producers, each also loads one word per publication.
 //!
-//! `docs/waits.md` has the measurements and the program that produces them.
+//! `docs/library/waits.md` has the measurements and the program that produces them.
 
 mod adaptive_yield;
 mod blocking;

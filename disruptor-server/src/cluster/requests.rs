@@ -176,7 +176,8 @@ impl Cluster {
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        // The first events should have the whole guarantee, too. A server that is slow to join is not awaited.
+        // The first events should have the whole guarantee, too. A server that is slow to join is not
+        // awaited.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         let deadline = Instant::now() + VOTERS_TIMEOUT;
         let is_ready = |status: &Status| {

@@ -1,4 +1,5 @@
-//! The released functions whose signatures have frozen views. Each calls one with the types of `disruptor-api`.
+//! The released functions whose signatures have frozen views. Each calls one with the types of
+//! `disruptor-api`.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! A stage as a task of the engine's supervisor: applies the upstream filters and maps, and calls its handler.
+//! A stage as a task of the engine's supervisor: applies the upstream filters and maps, and calls its
+//! handler.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

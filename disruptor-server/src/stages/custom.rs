@@ -71,8 +71,8 @@ pub trait Stage: Send {
 }
 
 /// Gives a stage its state back by replaying all events, whenever it is created. This needs no
-/// [`save`](Stage::save), but takes longer as the pipeline grows, and halts the stage once retention has removed
-/// an event.
+/// [`save`](Stage::save), but takes longer as the pipeline grows, and halts the stage once retention has
+/// removed an event.
 pub fn replayed(stage: impl Stage) -> impl Stage {
     struct Replayed<S>(S);
 

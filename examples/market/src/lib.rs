@@ -8,7 +8,7 @@
 //! | analytics | `analytics.rs` | computes bars, VWAP and volatility |
 //! | storage | `storage.rs` | writes trades and bars to SQLite and to compressed files |
 //!
-//! `docs/market.md` builds it up from an empty file.
+//! `docs/library/exchange.md` builds it up from an empty file.
 
 pub mod analytics;
 pub mod book;

@@ -7,14 +7,14 @@ use disruptor_ipc::Ring;
 
 #[test]
 fn guide_shows_each_file() {
-    let guide = include_str!("../../../docs/processes.md");
+    let guide = include_str!("../../../docs/library/processes.md");
     for file in [
         include_str!("../src/lib.rs"),
         include_str!("../src/bin/gateway.rs"),
         include_str!("../src/bin/risk.rs"),
     ] {
         let (_, code) = file.split_once("\n\n").expect("a first line of documentation");
-        assert!(guide.contains(code), "docs/processes.md lacks:\n{code}");
+        assert!(guide.contains(code), "docs/library/processes.md lacks:\n{code}");
     }
 }
 

@@ -119,7 +119,8 @@ impl Client {
         succeeded(request.header("authorization", self.authorization()).call(), Some(404))
     }
 
-    /// Creates the pipeline, on all nodes unless it is local. Returns an error text if a node still can't be used.
+    /// Creates the pipeline, on all nodes unless it is local. Returns an error text if a node still can't be
+    /// used.
     pub(crate) fn create(&self, consistency: &str, retention: &str) -> Result<(), String> {
         self.declare(0, consistency, retention)?;
         let nodes = if consistency == "local" { 1 } else { 3 };

@@ -17,8 +17,8 @@ const SINGLE: u16 = 6;
 const BATCHES: u16 = 2;
 const BATCH: u32 = 200;
 
-/// How long clients wait for an answer. With the pauses below, less than the 100,000 events for which keys are
-/// remembered are published in any minute.
+/// How long clients wait for an answer. With the pauses below, less than the 100,000 events for which keys
+/// are remembered are published in any minute.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// After this time without an acknowledged request, the log has the state of all nodes.
@@ -68,7 +68,8 @@ impl Load {
         self.shared.abandoned.store(true, Ordering::Relaxed);
     }
 
-    /// Lets each client finish its request, and returns what clients and readers know, with the wrong answers.
+    /// Lets each client finish its request, and returns what clients and readers know, with the wrong
+    /// answers.
     pub(crate) fn stop(self) -> (History, Vec<String>) {
         self.shared.stops.store(true, Ordering::Relaxed);
         let requests = self.publishers.into_iter().map(|client| client.join().expect("no panic"));

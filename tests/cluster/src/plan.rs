@@ -27,7 +27,8 @@ pub(crate) enum Fault {
     /// These nats-servers are killed, and start with empty stores.
     Wipe(Hosts),
     FullDisk(Host),
-    /// At the end, a node starts with the disk that `source` had at the beginning: its own backup, or a clone.
+    /// At the end, a node starts with the disk that `source` had at the beginning: its own backup, or a
+    /// clone.
     Restore {
         node: Host,
         source: Host,

@@ -166,8 +166,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Waits a moment until a nats-server listens, as systemd does for the services after it. Otherwise the node
-    /// on the same machine would begin with a server elsewhere.
+    /// Waits a moment until a nats-server listens, as systemd does for the services after it. Otherwise the
+    /// node on the same machine would begin with a server elsewhere.
     fn wait_for_port(&self, nats: Host) {
         let Ok(address) = self.address(nats, 4_222).parse() else { return };
         let start = Instant::now();

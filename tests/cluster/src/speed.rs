@@ -15,8 +15,8 @@ use crate::servers::{Programs, Servers};
 pub(crate) struct Options {
     /// The kinds of consistency, which take turns
     ///
-    /// `earlier` is `quorum` with the program of `--earlier`. `earlier-synced` is the same with nats-servers that
-    /// sync each message, which is what that version needs to survive a power failure.
+    /// `earlier` is `quorum` with the program of `--earlier`. `earlier-synced` is the same with nats-servers
+    /// that sync each message, which is what that version needs to survive a power failure.
     #[arg(required = true, value_parser = ["local", "async", "quorum", "earlier", "earlier-synced"])]
     consistency: Vec<String>,
     /// The program `disruptor` of an earlier version

@@ -4,9 +4,9 @@
 #![forbid(unsafe_code)]
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/configuration.md")]
+#[doc = include_str!("../../../docs/operating/configuration.md")]
 mod configuration {}
-#[doc = include_str!("../../../docs/operations.md")]
+#[doc = include_str!("../../../docs/operating/operations.md")]
 mod operations {}
 
 #[cfg(test)]

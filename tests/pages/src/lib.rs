@@ -3,29 +3,29 @@
 //! The page on operations needs features; `tests/features` tests it.
 #![cfg(doctest)]
 
-#[doc = include_str!("../../../docs/agents.md")]
+#[doc = include_str!("../../../docs/library/agents.md")]
 mod agents {}
-#[doc = include_str!("../../../docs/builder.md")]
+#[doc = include_str!("../../../docs/library/builder.md")]
 mod builder {}
-#[doc = include_str!("../../../docs/compile-errors.md")]
+#[doc = include_str!("../../../docs/reference/compile-errors.md")]
 mod compile_errors {}
-#[doc = include_str!("../../../docs/editors.md")]
+#[doc = include_str!("../../../docs/library/editors.md")]
 mod editors {}
-#[doc = include_str!("../../../docs/failures.md")]
+#[doc = include_str!("../../../docs/library/failures.md")]
 mod failures {}
-#[doc = include_str!("../../../docs/guide.md")]
+#[doc = include_str!("../../../docs/library/pipelines.md")]
 mod guide {}
-#[doc = include_str!("../../../docs/journal.md")]
+#[doc = include_str!("../../../docs/library/journal.md")]
 mod journal {}
 #[doc = include_str!("../../../disruptor-journal/README.md")]
 mod journal_first_page {}
-#[doc = include_str!("../../../docs/language.md")]
+#[doc = include_str!("../../../docs/reference/language.md")]
 mod language {}
-#[doc = include_str!("../../../docs/migration.md")]
+#[doc = include_str!("../../../docs/library/migration.md")]
 mod migration {}
-#[doc = include_str!("../../../docs/pollers.md")]
+#[doc = include_str!("../../../docs/library/pollers.md")]
 mod pollers {}
-#[doc = include_str!("../../../docs/publishing.md")]
+#[doc = include_str!("../../../docs/library/publishing.md")]
 mod publishing {}
-#[doc = include_str!("../../../docs/streams.md")]
+#[doc = include_str!("../../../docs/library/streams.md")]
 mod streams {}

@@ -132,7 +132,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Shows the state. A leader that can't acknowledge shows as a standby, so that clients are refused at once.
+    /// Shows the state. A leader that can't acknowledge shows as a standby, so that clients are refused at
+    /// once.
     pub(super) fn tell(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;

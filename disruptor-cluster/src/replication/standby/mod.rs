@@ -55,7 +55,8 @@ struct Standby<'a> {
     beat: Option<(Instant, Option<TermBeat>)>,
     /// The sequence after the last event of which the leader has told.
     end: Sequence,
-    /// Whether a heartbeat has come since the last acknowledgement, and when that was sent with which content.
+    /// Whether a heartbeat has come since the last acknowledgement, and when that was sent with which
+    /// content.
     owes_ack: bool,
     acked: (Instant, Ack),
     problem: Option<String>,
@@ -137,8 +138,8 @@ impl Standby<'_> {
             }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
             tokio::select! {
-                // Commands first: a busy leader always has a new heartbeat. That counts even if it is only read
-                // after this node was due.
+                // Commands first: a busy leader always has a new heartbeat. That counts even if it is only
+                // read after this node was due.
                 biased;
                 command = self.node.commands.recv() => {
                     if self.node.obey(command) {
@@ -226,8 +227,8 @@ impl Standby<'_> {
         self.takeover.has_won = false;
     }
 
-    /// Copies the next records, or takes the next step towards the leader's place. [`Error::Log`] says that the
-    /// log doesn't continue this replica's history.
+    /// Copies the next records, or takes the next step towards the leader's place. [`Error::Log`] says that
+    /// the log doesn't continue this replica's history.
     async fn read_on(&mut self) -> Result<Option<Next>, Error> {
         if self.must_look {
             let (last, is_intact) = self.log.check(self.copy.place).await?;
@@ -400,8 +401,8 @@ impl Standby<'_> {
         Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
     }
 
-    /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each heartbeat,
-    /// since a message can be lost.
+    /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each
+    /// heartbeat, since a message can be lost.
     async fn ask_to_lead(&mut self) {
         if !self.is_detached && self.node.wants_to_lead() {
             self.node.talk.tell(&Ask::Handover { to: self.node.own_name().to_owned() }).await;

@@ -10,9 +10,9 @@ use super::codes::ui_errors;
 use super::errors;
 use disruptor_syntax::settings::{OPTIONS, Row, SETTINGS, WAITS, WAITS_WITH_FIELDS};
 
-const LANGUAGE: &str = include_str!("../../../../docs/language.md");
+const LANGUAGE: &str = include_str!("../../../../docs/reference/language.md");
 
-const ERRORS: &str = include_str!("../../../../docs/compile-errors.md");
+const ERRORS: &str = include_str!("../../../../docs/reference/compile-errors.md");
 
 /// The tables in the documentation of `disruptor!`.
 const TABLES: &str = include_str!("../../../../src/settings.md");
@@ -32,7 +32,7 @@ fn every_setting_and_option_has_its_row_in_the_language_reference() {
     for Row { name, doc, default, example, .. } in SETTINGS.iter().chain(OPTIONS) {
         let cells = [format!("`{name}`"), (*doc).to_owned(), (*default).to_owned(), format!("`{example}`")];
         let row = format!("| {} |", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
-        for (file, text) in [("docs/language.md", LANGUAGE), ("src/settings.md", TABLES)] {
+        for (file, text) in [("docs/reference/language.md", LANGUAGE), ("src/settings.md", TABLES)] {
             assert!(text.lines().any(|line| line == row), "{file} should have the line\n{row}");
         }
     }
@@ -75,7 +75,7 @@ fn every_wait_strategy_is_in_all_lists_and_pages() {
                 ("disruptor-runtime/src/stage/diagnostics.rs", &*quoted),
                 ("disruptor-runtime/src/lib.rs", name),
                 ("src/__private/words.rs", name),
-                ("docs/waits.md", &*quoted),
+                ("docs/library/waits.md", &*quoted),
             ] {
                 assert!(read(file).contains(part), "{file} should name {part}");
             }
@@ -110,7 +110,7 @@ fn the_page_of_compile_errors_quotes_every_error_once() {
     wrong.dedup();
     assert!(
         wrong.is_empty(),
-        "docs/compile-errors.md should quote each of these once:\n{}",
+        "docs/reference/compile-errors.md should quote each of these once:\n{}",
         wrong.join("\n")
     );
 }
@@ -155,7 +155,7 @@ fn declarations(tokens: &[TokenTree]) -> Vec<String> {
 pub(super) fn assert_quoted(message: &str) {
     assert!(
         quoted().contains_key(&without_details(message)),
-        "docs/compile-errors.md should quote: {message}"
+        "docs/reference/compile-errors.md should quote: {message}"
     );
 }
 

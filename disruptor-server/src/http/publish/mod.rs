@@ -217,8 +217,8 @@ impl Envelope {
     }
 }
 
-/// Waits until an event is committed. Copies on other servers can take any time, and then clients do better to
-/// ask again.
+/// Waits until an event is committed. Copies on other servers can take any time, and then clients do better
+/// to ask again.
 async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
     if !hosted.pipeline.spec().is_replicated() {
         return Ok(receipt.committed().await?);
@@ -306,7 +306,8 @@ pub(super) async fn publish(
     publish_to(&app, &pipeline, query, &headers, body).await
 }
 
-/// Returns the pipeline to which a request with this target publishes, unless the target has anything unusual.
+/// Returns the pipeline to which a request with this target publishes, unless the target has anything
+/// unusual.
 pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_').then_some(name)

@@ -181,8 +181,8 @@ impl Program {
     /// deadline, it has no [`Reader`] that can be relied on.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
-            // In this order: a thread that is blocked after the pipe was empty has handled all input, and what
-            // it wrote before that can be read.
+            // In this order: a thread that is blocked after the pipe was empty has handled all input, and
+            // what it wrote before that can be read.
             let is_idle = self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading);
             if self.read()? != Arrival::Nothing || is_idle {
                 break;

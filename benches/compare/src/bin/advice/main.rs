@@ -1,4 +1,4 @@
-//! `advice [ROUNDS [EVENTS]]` measures what each piece of advice in `docs/performance.md` gains on this
+//! `advice [ROUNDS [EVENTS]]` measures what each piece of advice in `docs/operating/tuning.md` gains on this
 //! machine.
 //!
 //! It runs the pipelines with and without the advice in turns, and checks every result. Each line has two
