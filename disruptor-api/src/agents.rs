@@ -30,7 +30,7 @@ pub struct AgentStatus {
     /// The median time that messages took to reach it, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
-    /// The reason of its last failure.
+    /// The reason for its last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }

@@ -25,8 +25,8 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: Option<String>,
-    /// The stages by name. The flow also has `journal`, which is always there, and may name the kinds of
-    /// stages that the server has of its own.
+    /// The stages by name. The flow also has `journal`, which is always there, and may name the
+    /// server's custom stages.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stages: BTreeMap<String, StageDefinition>,
     /// What the pipeline reads by itself, besides the events that clients publish: lines from TCP
@@ -44,7 +44,7 @@ pub struct Definition {
     /// Whether several clients can publish at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have copies, and whether publishing waits for them. The flow can then
+    /// Whether the servers of a cluster have replicas, and whether publishing waits for them. The flow can then
     /// name the stage `replicate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
@@ -56,7 +56,7 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
     pub retention: Option<Retention>,
-    /// The largest size of an event, such as `1 MiB`, which is the default.
+    /// The maximum size of an event, such as `1 MiB`, which is the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
@@ -105,7 +105,7 @@ pub struct Example {
     /// For each stage, the data of the events that pass it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub passes: BTreeMap<String, Vec<Value>>,
-    /// For each stage, a part of the reason for each event that it refuses or fails to handle.
+    /// For each stage, a part of the reason for each event that it rejects or fails to handle.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub refuses: BTreeMap<String, Vec<String>>,
 }
@@ -120,13 +120,13 @@ pub struct Defaults {
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time.
     pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have copies, and whether publishing waits for them.
+    /// Whether the servers of a cluster have replicas, and whether publishing waits for them.
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events.
     pub wait_strategy: Option<WaitStrategy>,
     /// Which events are kept: `all`, a time or a size.
     pub retention: Option<Retention>,
-    /// The largest size of an event. The default is 1 MiB.
+    /// The maximum size of an event. The default is 1 MiB.
     pub max_event: Option<ByteSize>,
 }
 
@@ -150,12 +150,12 @@ pub enum Producers {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Once it is on the disk. There are no copies.
+    /// Once it is on the disk. There are no replicas.
     #[default]
     Local,
-    /// Once it is on the disk. Copies follow, and a failover can lose the last events.
+    /// Once it is on the disk. Replicas follow, and a failover can lose the last events.
     Async,
-    /// Once it is on the disk and most of the NATS servers have it. A failover loses nothing.
+    /// Once it is on the disk and a majority of the replicas has it. A failover loses nothing.
     Quorum,
 }
 

@@ -23,7 +23,7 @@ pub struct Published {
     /// What the stage did with the event, if the request asked for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
-    /// Why the stage refused the event, or which earlier one did.
+    /// Why the stage rejected the event, or which upstream stage withheld it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Something to improve in the request.
@@ -39,11 +39,11 @@ pub struct Published {
 pub enum Outcome {
     /// It handled the event.
     Handled,
-    /// It refused the event, so later stages don't get it.
+    /// It rejected the event, so downstream stages don't get it.
     Rejected,
     /// It failed, and the event is now a dead letter.
     Dead,
-    /// An earlier stage kept the event from it.
+    /// An upstream stage withheld the event.
     Withheld,
     /// It hasn't handled the event in time, but still will.
     Pending,

@@ -56,7 +56,7 @@ pub struct PipelineDetails {
 pub struct PipelineStatus {
     /// The pipeline's name.
     pub name: String,
-    /// Whether it takes events, and whether its stages handle them.
+    /// Whether it accepts events, and whether its stages handle them.
     pub state: PipelineState,
     /// The number of committed events, including those that retention has removed.
     pub events: u64,
@@ -65,23 +65,23 @@ pub struct PipelineStatus {
     /// What the pipeline reads by itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputStatus>,
-    /// Why the pipeline takes no events, if that is so.
+    /// Why the pipeline accepts no events, if that is so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// Whether a pipeline takes events and handles them.
+/// Whether a pipeline accepts events and handles them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PipelineState {
-    /// It takes events, and its stages handle them.
+    /// It accepts events, and its stages handle them.
     #[default]
     Running,
-    /// It takes events, but its stages are stopped.
+    /// It accepts events, but its stages are stopped.
     Stopped,
-    /// Its journal can't be written at the moment, so it takes no events.
+    /// Its journal can't be written at the moment, so it accepts no events.
     Unavailable,
     /// A value that this version doesn't know. Servers never send it.
     #[serde(other)]
@@ -101,25 +101,25 @@ pub struct StageStatus {
     pub position: u64,
     /// The number of committed events that it hasn't handled yet.
     pub lag: u64,
-    /// The number of events that it could handle now: all stages before it have handled them.
+    /// The number of events that it could handle now: all upstream stages have handled them.
     #[serde(default)]
     pub waiting: u64,
     /// The number of events that it has handled since the pipeline started.
     pub handled: u64,
-    /// The number of events that it kept from later stages since the pipeline started.
+    /// The number of events that it withheld from downstream stages since the pipeline started.
     pub withheld: u64,
     /// The number of events that it gave up on since the pipeline started. They are dead letters.
     pub failed: u64,
     /// What became of each event before `position`.
     #[serde(default)]
     pub counts: StageCounts,
-    /// The reason of its last failure.
+    /// The reason for its last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
     /// How long its last events took, from their publication until it had handled them, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
-    /// How long it has been handling its present event, in seconds. A long time means that it is stuck.
+    /// How long it has been handling its current event, in seconds. A long time means that it is stuck.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
 }

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
-use disruptor_api::{Published, build};
+use disruptor_api::{Code, Published, build};
 use disruptor_engine::{DeadLetter, DeadLetters, Sequence};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -127,6 +127,7 @@ struct Named {
 
 fn unknown(number: Sequence) -> Failure {
     Failure::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
+        .code(Code::DeadLetterNotFound)
 }
 
 impl Named {

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{Alert, PipelineHistory, ServerHistory, Span};
+use disruptor_api::{Alert, Code, PipelineHistory, ServerHistory, Span};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -46,7 +46,9 @@ pub(super) struct HistoryQuery {
 impl HistoryQuery {
     fn points(&self) -> Result<Option<u64>, Failure> {
         match self.points {
-            Some(Count(0)) => Err(Failure::bad_request("`points` must be at least 1")),
+            Some(Count(0)) => {
+                Err(Failure::bad_request("`points` must be at least 1").code(Code::InvalidParameter))
+            }
             points => Ok(points.map(|points| points.0)),
         }
     }

@@ -39,7 +39,7 @@ impl<'a> Check<'a> {
 
     /// Refuses the placeholder in a definition that was read from a server and sent back.
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
-        for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == "***") {
+        for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
             self.problems.push(problem.help("write it out: servers show `***` in its place"));
         }
@@ -75,7 +75,9 @@ impl<'a> Check<'a> {
 
     /// Compiles a jq filter, or reports its errors.
     pub(super) fn filter(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
-        let located = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.at(pointer));
+        let located = |problems: Vec<Problem>| {
+            problems.into_iter().map(|problem| problem.at(pointer).code(Code::InvalidFilter))
+        };
         PureStage::compile(self.name, text, is_map).map_err(|it| self.problems.extend(located(it))).ok()
     }
 }
