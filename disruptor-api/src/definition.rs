@@ -44,8 +44,8 @@ pub struct Definition {
     /// Whether several clients can publish at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have replicas, and whether publishing waits for them. The flow can then
-    /// name the stage `replicate`.
+    /// Whether the servers of a cluster have replicas, and whether publishing waits for them. The flow can
+    /// then name the stage `replicate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events.

@@ -20,8 +20,10 @@ pub enum Code {
     NotJson,
     /// The token is missing or unknown.
     Unauthorized,
-    /// The token's role, or the request's host or origin, doesn't allow this.
+    /// The token's role, or the request's origin, doesn't allow this.
     Forbidden,
+    /// The server has no tokens, so it responds only under a local name.
+    HostNotAllowed,
     /// Something that has no code of its own doesn't exist.
     NotFound,
     /// The API has no such route.
@@ -107,7 +109,7 @@ impl Code {
         match status {
             307 => Self::NotLeader,
             401 => Self::Unauthorized,
-            403 | 421 => Self::Forbidden,
+            403 => Self::Forbidden,
             404 => Self::NotFound,
             405 => Self::MethodNotAllowed,
             408 | 504 => Self::Timeout,
@@ -116,6 +118,7 @@ impl Code {
             412 => Self::PreconditionFailed,
             413 | 414 | 431 => Self::TooLarge,
             415 => Self::UnsupportedMediaType,
+            421 => Self::HostNotAllowed,
             429 => Self::RateLimited,
             502 => Self::BadGateway,
             503 => Self::Unavailable,

@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use anstyle::{AnsiColor, Style};
-use disruptor_client::{ConnectionFault, Error, Problem, Refusal, api};
+use disruptor_client::{ConnectionFault, Error, Problem, api};
 use disruptor_engine::config::{ConfigError, Document};
 
 /// The exit codes. `docs/server/cli.md` lists them.
@@ -53,10 +53,15 @@ impl Failure {
         Self { help: Some(help.into()), ..self }
     }
 
-    /// Locates the errors of a definition in its file, where it is at this JSON pointer: `orders.toml:3:1:
-    /// …`.
+    /// Locates the errors of a definition that is at this JSON pointer in a file: `orders.toml:3:1: …`.
     pub(crate) fn in_document(mut self, document: &Document, pointer: &str) -> Self {
         self.problems = document.place_all(self.problems.into_iter().map(|it| it.within(pointer)).collect());
+        self
+    }
+
+    /// Drops the lines of errors in a definition that the user has never seen as text.
+    pub(crate) fn without_lines(mut self) -> Self {
+        self.problems.iter_mut().for_each(|problem| problem.line = None);
         self
     }
 
@@ -119,44 +124,33 @@ impl From<Error> for Failure {
 
 /// Returns a hint that names commands and options, for errors whose own hint names routes or methods.
 fn hint(error: &Error) -> Option<String> {
+    use api::Code::*;
     let Error::Refused(refusal) = error else {
-        return Some(match error.connection_fault()? {
-            ConnectionFault::Certificate => "for a private certificate, name the file of its authority with `--ca FILE`",
+        let hint = match error.connection_fault()? {
+            ConnectionFault::Certificate => "for a private certificate, name its authority with `--ca FILE`",
             ConnectionFault::Network => {
-                "start a server with `disruptor serve`, or name another one with `--url` or `disruptor context use`"
+                "start a server with `disruptor serve`, or choose one with `--url` or `disruptor context use`"
             }
             _ => return None,
-        }.to_owned());
+        };
+        return Some(hint.to_owned());
     };
-    let Refusal { code, known, first, .. } = &**refusal;
-    Some(match code {
-        api::Code::Unauthorized | api::Code::Forbidden => {
-            "`disruptor login` stores a token that allows this; or pass it with DISRUPTOR_TOKEN".to_owned()
+    let hint = match refusal.code {
+        Unauthorized | Forbidden => {
+            "`disruptor login` stores a token that allows this; or pass it with DISRUPTOR_TOKEN"
         }
-        api::Code::PipelineNotFound if known.is_empty() => {
-            "create it with `disruptor pipeline create NAME`".to_owned()
-        }
-        api::Code::PipelineNotFound => {
-            format!(
-                "create it with `disruptor pipeline create NAME`, or choose from `{}`",
-                known.join("`, `")
-            )
-        }
-        api::Code::PipelineExists => {
-            "choose another name, or change it with `disruptor pipeline apply FILE`".to_owned()
-        }
-        api::Code::RouteNotFound => {
-            "check the URL; if it is right, the server is older than this command".to_owned()
-        }
-        api::Code::NotReplicated => "`disruptor cluster lag` lists the replicated pipelines".to_owned(),
-        api::Code::NotJson => "an event is a JSON value; send other data with `--whole`".to_owned(),
-        api::Code::UnsupportedMediaType => {
-            "save the text as UTF-8, or send other data with `--whole`".to_owned()
-        }
-        api::Code::EventsRemoved => {
-            format!("continue with `--from {}`, the first event that is left", (*first)?)
-        }
+        PipelineNotFound => "create it with `disruptor pipeline create NAME`",
+        PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
+        RouteNotFound => "check the URL; if it is right, the server is older than this command",
+        NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",
+        NotJson => "an event is a JSON value; send other data with `--whole`",
+        UnsupportedMediaType => "save the text as UTF-8, or send other data with `--whole`",
+        EventsRemoved => &format!("continue with `--from {}`, the first event that is left", refusal.first?),
         _ => return None,
+    };
+    Some(match &refusal.known[..] {
+        [] => hint.to_owned(),
+        known => format!("{hint}, or choose from `{}`", known.join("`, `")),
     })
 }
 

@@ -12,8 +12,7 @@ use crate::http::{Call, Http};
 
 /// A client of one server. Clones share its connections.
 ///
-/// Every method that calls the server returns an [`Error`] if the server is unreachable or refuses the
-/// request.
+/// Each call returns an [`Error`] if the server is unreachable or refuses the request.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) http: Arc<Http>,

@@ -41,8 +41,7 @@ impl Pipeline {
     }
 }
 
-/// The dead letters of a pipeline that nobody has resent or dismissed, in the order of their
-/// numbers.
+/// The dead letters of a pipeline that nobody has resent or dismissed, in the order of their numbers.
 #[derive(Debug)]
 pub struct DeadLetters {
     pipeline: Pipeline,

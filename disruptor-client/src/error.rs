@@ -155,7 +155,7 @@ impl Error {
         self
     }
 
-    /// Whether the server is away or busy, so that the same call can succeed later.
+    /// Whether the server is unreachable or busy, so that a retry can succeed.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         match self {

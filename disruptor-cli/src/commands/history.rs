@@ -75,11 +75,12 @@ fn rows(column: &str, start: &str, step_seconds: u64, all: &[Series<'_>]) -> Vec
             let [rate, backlog, p99, failed] = metrics.map(|values| Some(f64::from((*values.get(step)?)?)));
             let Some(rate) = rate else { continue };
             let time = start.map(|start| start + Duration::from_secs(step as u64 * step_seconds));
+            // A few events in a long step must not look like none.
+            let rate = if rate > 0.0 && rate < 10.0 { format!("{rate:.3}") } else { short(rate) };
             rows.push(json!({
                 "time": time.map(|time| humantime::format_rfc3339_seconds(time).to_string()), column: name,
-                // A few events in a long step must not look like none.
-                "events_per_second": if rate > 0.0 && rate < 10.0 { format!("{rate:.3}") } else { short(rate) },
-                "backlog": backlog.map(short), "latency_p99": p99.map(duration), "failed": failed.map(short),
+                "events_per_second": rate, "backlog": backlog.map(short),
+                "latency_p99": p99.map(duration), "failed": failed.map(short),
             }));
         }
     }
@@ -95,8 +96,8 @@ mod tests {
         let series: Series<'_> =
             ("check", [&[None, Some(0.01)], &[None, Some(2500.0)], &[None, Some(0.25)], &[]]);
         let row = json!({
-            "time": "2026-12-20T21:44:00Z", "stage": "check", "events_per_second": "0.010", "backlog": "2.5 k",
-            "latency_p99": "250 ms", "failed": null,
+            "time": "2026-12-20T21:44:00Z", "stage": "check", "events_per_second": "0.010",
+            "backlog": "2.5 k", "latency_p99": "250 ms", "failed": null,
         });
         assert_eq!(rows("stage", "2026-12-20T21:39:00Z", 300, &[series]), [row]);
     }

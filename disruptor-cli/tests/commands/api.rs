@@ -8,6 +8,7 @@ use crate::common::{Server, errors};
 fn alerts_and_history_are_listed() {
     let server = Server::start();
     server.run(&["pipeline", "create", "ticks"]);
+    server.feed(&["pipeline", "apply", "-"], b"name: orders\nstages: {check: {filter: .}}");
     server.run(&["pipeline", "stop", "orders"]);
     let table = server.run(&["alerts"]);
     assert!(table.lines().any(|row| row.contains("stopped") && row.contains("orders")), "{table}");

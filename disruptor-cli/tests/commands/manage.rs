@@ -183,7 +183,7 @@ fn a_support_bundle_has_states_and_settings_but_no_secrets() {
         names.push(entry.path().expect("a path").file_name().expect("a name").to_string_lossy().into_owned());
         entry.read_to_string(&mut all).expect("a text");
     }
-    assert_eq!(names.len(), 8, "{names:?}");
+    assert_eq!(names.len(), 9, "{names:?}");
     assert!(names.iter().all(|name| said.contains(name.as_str())), "{said}");
     assert!(
         all.contains("disruptor_stage_lag") && all.contains("a line") && all.contains("server.tokens"),

@@ -1,6 +1,5 @@
-//! Uses the types that have moved to `disruptor-api`, or have become views of it, as a program for 63fbeac
-//! can. `ci/semver` can't follow a type into another crate, and leaves those that are named here to this
-//! file.
+//! Uses the types that have moved to `disruptor-api`, or have become views, as a program for 63fbeac can.
+//! `ci/semver` can't follow a type into another crate, and leaves those that are named here to this file.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -74,7 +73,8 @@ mod of_server {
     implement!([Eq + JsonSchema + ToSchema]
         Definition, Example, StageDefinition, FileStage, HttpStage, NatsStage, RouteStage, ExecStage,
         InputDefinition, TcpInput, FileInput);
-    implement!([Copy + Default + Eq + JsonSchema + ToSchema] Producers, Consistency, Form, StdinInput, InputState);
+    implement!([Copy + Default + Eq + JsonSchema + ToSchema]
+        Producers, Consistency, Form, StdinInput, InputState);
     implement!([Default + Eq + JsonSchema] Definition, Defaults, Example, FileStage, RouteStage);
     implement!([Eq + JsonSchema + for<'a> From<&'a str>] Secret);
     implement!([PartialEq + ToSchema] PipelineStatus, StageStatus);
@@ -107,8 +107,8 @@ mod of_server {
         last_error: Option<String>
     });
     fields!(closed Alert {
-        level: AlertLevel, kind: AlertKind, pipeline: Option<String>, stage: Option<String>, event: Option<u64>,
-        events: Option<u64>, text: String, help: String, since: String
+        level: AlertLevel, kind: AlertKind, pipeline: Option<String>, stage: Option<String>,
+        event: Option<u64>, events: Option<u64>, text: String, help: String, since: String
     });
     fields!(closed Problem {
         text: String, help: Option<String>, file: Option<String>, line: Option<u32>, column: Option<u32>,
@@ -121,11 +121,12 @@ mod of_server {
     variants!(InputState: It::Running, It::Waiting, It::Ended, It::Failed);
     variants!(InputDefinition: It::Tcp(_), It::File(_), It::Stdin(_));
     variants!(StageDefinition:
-        It::Filter(_), It::Map(_), It::File(_), It::Http(_), It::Nats(_), It::Route(_), It::Exec(_), It::Own(_));
+        It::Filter(_), It::Map(_), It::File(_), It::Http(_), It::Nats(_), It::Route(_), It::Exec(_),
+        It::Own(_));
     variants!(AlertLevel: It::Critical, It::Warning);
     variants!(AlertKind:
-        It::Unavailable, It::Disk, It::Stuck, It::NoProgress, It::Backlog, It::Input, It::Stopped, It::Replication,
-        It::ServerDown, It::Cluster, It::DeadLetters);
+        It::Unavailable, It::Disk, It::Stuck, It::NoProgress, It::Backlog, It::Input, It::Stopped,
+        It::Replication, It::ServerDown, It::Cluster, It::DeadLetters);
 
     type Checked<T> = Result<T, Vec<Problem>>;
     const _: fn(&Topology) -> String = Topology::svg;
@@ -215,13 +216,17 @@ fn a_definition_with_every_released_key_is_written_without_newer_keys() {
     #[rustfmt::skip]
     let stages = [
         Stage::File(FileStage { directory: some(), rotate: ByteSize(1), keep: Some(2) }),
-        Stage::Http(HttpStage { url: text(), headers, batch: 2, timeout, attempts: 3, longest_pause: timeout }),
+        Stage::Http(HttpStage {
+            url: text(), headers, batch: 2, timeout, attempts: 3, longest_pause: timeout,
+        }),
         Stage::Nats(NatsStage {
             url: text(), subject: text(), jetstream: true, token: secret(), user: some(), password: secret(),
             batch: 2, timeout,
         }),
         Stage::Route(RouteStage { to: some(), when: some(), by: some(), cases: [(text(), text())].into() }),
-        Stage::Exec(ExecStage { program: text(), to: some(), envelope: true, batch: 2, timeout, attempts: 3 }),
+        Stage::Exec(ExecStage {
+            program: text(), to: some(), envelope: true, batch: 2, timeout, attempts: 3,
+        }),
     ];
     let inputs = [
         Input::Tcp(TcpInput { bind: text(), answers: true, form: Form::Csv, connections: 2 }),
@@ -256,7 +261,9 @@ fn a_definition_with_every_released_key_is_written_without_newer_keys() {
                 "batch": 2, "timeout": "2 s",
             }},
             "3": {"route": {"to": "a", "when": "a", "by": "a", "cases": {"a": "a"}}},
-            "4": {"exec": {"program": "a", "to": "a", "envelope": true, "batch": 2, "timeout": "2 s", "attempts": 3}},
+            "4": {"exec": {
+                "program": "a", "to": "a", "envelope": true, "batch": 2, "timeout": "2 s", "attempts": 3,
+            }},
         },
         "inputs": {
             "0": {"tcp": {"bind": "a", "answers": true, "form": "csv", "connections": 2}},
@@ -273,7 +280,8 @@ fn a_definition_with_every_released_key_is_written_without_newer_keys() {
 #[test]
 fn released_functions_infer_their_types_and_show_the_pipeline() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let text = r#"{"name": "a", "stages": {"check": {"filter": "."}}, "inputs": {"in": {"tcp": {"bind": "127.0.0.1:0"}}}}"#;
+    let text = r#"{"name": "a", "stages": {"check": {"filter": "."}},
+        "inputs": {"in": {"tcp": {"bind": "127.0.0.1:0"}}}}"#;
     let _ = Server::builder().pipeline(serde_json::from_str(text).expect("valid"));
     let created =
         Pipeline::create(scratch.path(), serde_json::from_str(text).expect("valid"), &StageKinds::default());

@@ -1,5 +1,4 @@
-//! The released functions whose signatures have frozen views. Each calls one with the types of
-//! `disruptor-api`.
+//! The released functions that take or return frozen views. Each wraps one with the types of `disruptor-api`.
 
 use std::path::Path;
 

@@ -77,7 +77,7 @@ impl Create {
                 definition = set(definition, text);
             }
         }
-        Ok(client.create(&definition)?)
+        client.create(&definition).map_err(|error| Failure::from(error).without_lines())
     }
 }
 
