@@ -1,5 +1,7 @@
 //! What is wrong, since when, and what to do about it.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// Something that is wrong.
@@ -28,13 +30,13 @@ pub struct Alert {
     /// What is wrong.
     #[cfg_attr(
         feature = "utoipa",
-        schema(example = "notify can't go on at event 41: the target refuses connections")
+        schema(example = "notify can't get past event 41: the target refuses connections")
     )]
     pub text: String,
     /// What to do about it.
     #[cfg_attr(
         feature = "utoipa",
-        schema(example = "See whether its target works. The stage tries again, and no event is lost.")
+        schema(example = "Check that its target works. The stage retries, and no event is lost.")
     )]
     pub help: String,
     /// Since when, as far as the server knows.
@@ -68,15 +70,21 @@ pub enum AlertKind {
     Unavailable,
     /// The disk is nearly full.
     Disk,
+    /// A stage has stopped at an event or a snapshot that it can't decode.
+    Halted,
     /// A stage has been handling one event for a long time.
     Stuck,
-    /// A stage doesn't get on, although events wait for it.
+    /// A stage makes no progress, although events wait for it.
     NoProgress,
     /// More events wait for a stage than it handles in ten seconds.
     Backlog,
-    /// An input waits for a remedy, or has stopped.
+    /// A stage fails or restarts often.
+    Failing,
+    /// A stage gets its events too late.
+    Slow,
+    /// An input waits for a remedy, has stopped, or has skipped data.
     Input,
-    /// Somebody has stopped the stages.
+    /// The stages were stopped, an agent is paused, or an embedded pipeline has ended.
     Stopped,
     /// A replicated pipeline takes no events, or one of its replicas needs attention.
     Replication,
@@ -86,8 +94,70 @@ pub enum AlertKind {
     Cluster,
     /// A stage has given up on events, and nobody has dealt with them.
     DeadLetters,
+    /// Retention has removed events before a stage got them.
+    Expired,
     /// A value that this version doesn't know. Servers never send it.
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+/// The level of the worst alert.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum HealthStatus {
+    /// There is no alert.
+    Ok,
+    /// There are only warnings.
+    Warning,
+    /// There is a critical alert.
+    Critical,
+    /// The server is too old to tell, or sent a value that this version doesn't know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl HealthStatus {
+    /// Returns the level of the worst of these alerts.
+    pub fn of<'a>(alerts: impl IntoIterator<Item = &'a Alert>) -> Self {
+        match alerts.into_iter().map(|alert| alert.level).min() {
+            None => Self::Ok,
+            Some(AlertLevel::Critical) => Self::Critical,
+            Some(_) => Self::Warning,
+        }
+    }
+}
+
+/// Limits that replace the server's for one request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct AlertOverrides {
+    /// The seconds after which a stage that stays at one event is critical.
+    #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
+    pub stuck: Option<f64>,
+    /// Warns of a stage that is more than this many events behind.
+    #[cfg_attr(feature = "utoipa", param(required = false, value_type = i64, minimum = 0))]
+    pub backlog: Option<u64>,
+    /// Warns of a stage that gets events later than this many seconds after their publication.
+    #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
+    pub latency: Option<f64>,
+}
+
+/// Prints as on the wire: `critical`.
+impl fmt::Display for AlertLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Prints as on the wire: `no_progress`.
+impl fmt::Display for AlertKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }

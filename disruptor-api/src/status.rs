@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::alerts::{Alert, HealthStatus};
 #[cfg(feature = "utoipa")]
 use crate::definition::Definition;
 use crate::inputs::InputStatus;
@@ -31,6 +32,56 @@ pub struct Health {
     pub healthy: bool,
     /// Why some don't, by name.
     pub problems: BTreeMap<String, String>,
+    /// The level of the worst alert. It doesn't decide the status code: a failing stage is no reason to send
+    /// events elsewhere.
+    #[serde(default)]
+    pub status: HealthStatus,
+}
+
+/// Everything that a server observes, at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Overview {
+    /// The level of the worst alert.
+    pub status: HealthStatus,
+    /// What is wrong, the worst first.
+    pub alerts: Vec<Alert>,
+    /// The served pipelines, also those that can't be opened, and those of the embedding program.
+    pub pipelines: Vec<PipelineStatus>,
+}
+
+/// What runs a pipeline.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SourceKind {
+    /// The server. Clients can publish to it and read from it.
+    #[default]
+    Served,
+    /// An engine of the embedding program. Its stages are agents.
+    Agents,
+    /// The embedding program, which has declared it with `disruptor!`.
+    Monitor,
+    /// A value that this version doesn't know. Servers never send it.
+    #[serde(other)]
+    Unknown,
+}
+
+impl SourceKind {
+    /// Whether the server runs the pipeline.
+    #[must_use]
+    pub fn is_served(&self) -> bool {
+        *self == Self::Served
+    }
+}
+
+/// Prints as on the wire: `served`.
+impl std::fmt::Display for SourceKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// A pipeline with its definition and state.
@@ -56,6 +107,9 @@ pub struct PipelineDetails {
 pub struct PipelineStatus {
     /// The pipeline's name.
     pub name: String,
+    /// What runs it. It is left out for a served pipeline.
+    #[serde(default, skip_serializing_if = "SourceKind::is_served")]
+    pub source: SourceKind,
     /// Whether it accepts events, and whether its stages handle them.
     pub state: PipelineState,
     /// The number of committed events, including those that retention has removed.
@@ -97,6 +151,9 @@ pub struct StageStatus {
     pub name: String,
     /// The kind of the stage, such as `filter` or `http`.
     pub kind: String,
+    /// Its direct upstream stages. A served pipeline has them in its topology instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
     /// The stage has handled every event below this sequence.
     pub position: u64,
     /// The number of committed events that it hasn't handled yet.

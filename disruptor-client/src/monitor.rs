@@ -1,6 +1,6 @@
 //! Health, metrics, alerts and history.
 
-use disruptor_api::{Alert, Health, PipelineHistory, ServerHistory, Span};
+use disruptor_api::{Alert, AlertOverrides, Health, Overview, PipelineHistory, ServerHistory, Span};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -21,6 +21,16 @@ impl Client {
     /// Returns the active alerts, the most severe first.
     pub fn alerts(&self) -> Result<Vec<Alert>, Error> {
         self.http.json(&Call::new("GET /api/v1/alerts", &[]))
+    }
+
+    /// Returns all pipelines, also those of an embedding program, with the alerts as they are under these
+    /// limits.
+    pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview, Error> {
+        self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
+            ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
+            ("backlog", overrides.backlog.map(|events| events.to_string())),
+            ("latency", overrides.latency.map(|seconds| seconds.to_string())),
+        ]))
     }
 
     /// Returns the metrics of all pipelines over the last hour or day, merged to at most `points` points.

@@ -27,6 +27,8 @@ mod dead;
 mod envelope;
 mod error;
 pub mod files;
+#[doc(hidden)]
+pub mod health;
 mod idempotency;
 mod lock;
 mod options;

@@ -3,7 +3,7 @@
 import { duration, moment } from "./figures.js";
 import { find, make, setText } from "./dom.js";
 
-/** @import { Alert } from "./api.js" */
+/** @import { Alert, PipelineStatus } from "./api.js" */
 /** @typedef {{item: HTMLElement, show: (alert: Alert) => void}} Row */
 
 /** The number of alerts that the page shows unless somebody asks for all. */
@@ -19,6 +19,8 @@ const news = find("news", HTMLElement);
 const rows = new Map();
 /** @type {Alert[]} */
 let known = [];
+/** The pipelines of the embedding program, whose events the server can't show. @type {string[]} */
+let embedded = [];
 let opened = "";
 let showsAll = false;
 
@@ -26,15 +28,19 @@ let showsAll = false;
 const LABELS = {
   unavailable: "takes no events",
   disk: "disk is nearly full",
+  halted: "has halted",
   stuck: "is stuck",
-  no_progress: "doesn't go on",
-  backlog: "is late",
+  no_progress: "makes no progress",
+  backlog: "is behind",
+  failing: "keeps failing",
+  slow: "is slow",
   input: "has a problem",
   stopped: "stages are stopped",
   replication: "replication has a problem",
   server_down: "servers are down",
   cluster: "cluster has a problem",
   dead_letters: "events failed",
+  expired: "has missed events",
 };
 
 /**
@@ -42,8 +48,10 @@ const LABELS = {
  * @param {Alert} alert
  */
 export function label(alert) {
-  const what = LABELS[alert.kind] ?? alert.text;
-  return alert.stage ? `${alert.stage} ${what}` : what;
+  const isPaused = alert.kind === "stopped" && alert.stage;
+  const what = isPaused ? "is paused" : (LABELS[alert.kind] ?? alert.text);
+  const separator = alert.kind === "dead_letters" ? ": " : " ";
+  return alert.stage ? `${alert.stage}${separator}${what}` : what;
 }
 
 /**
@@ -83,7 +91,7 @@ function makeRow({ level, kind, pipeline = "" }) {
           : alert.event === undefined
             ? ["", ""]
             : [`events/${alert.event}`, `Show event ${alert.event}`];
-      if (target) {
+      if (target && !embedded.includes(pipeline)) {
         next.setAttribute("href", `${address}/${target}`);
         setText(next, words);
         help.append(" ", next);
@@ -120,10 +128,11 @@ function show() {
 
 /**
  * Shows the present alerts: all of them, or first those of one pipeline.
- * @param {Alert[]} alerts
+ * @param {{alerts: Alert[], pipelines: PipelineStatus[]}} state
  * @param {string} pipeline
  */
-export function updateAlerts(alerts, pipeline) {
+export function updateAlerts({ alerts, pipelines }, pipeline) {
+  embedded = pipelines.filter(({ source }) => source).map(({ name }) => name);
   const before = new Set(known.map(key));
   const added = alerts.filter((alert) => !before.has(key(alert)));
   const now = new Set(alerts.map(key));

@@ -4,6 +4,7 @@
  * @typedef {object} StageStatus
  * @property {string} name
  * @property {string} kind
+ * @property {string[]} [after]
  * @property {number} position
  * @property {number} lag
  * @property {number} waiting
@@ -16,6 +17,7 @@
  *
  * @typedef {object} PipelineStatus
  * @property {string} name
+ * @property {"agents" | "monitor"} [source] What runs it, unless the server does.
  * @property {"running" | "stopped" | "unavailable"} state
  * @property {number} events
  * @property {string | null} [problem]
@@ -170,11 +172,8 @@ async function read(path) {
   return (await request(path, { signal: AbortSignal.timeout(10_000) })).json();
 }
 
-/** @returns {Promise<PipelineStatus[]>} */
-export const readPipelines = () => read("/api/v1/disruptor");
-
-/** @returns {Promise<Alert[]>} */
-export const readAlerts = () => read("/api/v1/alerts");
+/** @returns {Promise<{alerts: Alert[], pipelines: PipelineStatus[]}>} */
+export const readOverview = () => read("/api/v1/overview");
 
 /** Whether the server belongs to a cluster. That is decided when it starts. */
 let hasCluster = true;

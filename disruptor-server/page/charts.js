@@ -31,6 +31,7 @@ const charts = [
 find("charts", HTMLElement).append(...charts.map(({ chart }) => chart.element));
 
 let name = "";
+let publishing = JOURNAL;
 let selected = JOURNAL;
 let span = "hour";
 /** @type {PipelineHistory | undefined} */
@@ -45,7 +46,7 @@ function show() {
   const { start, step, published, stages } = history;
   for (const { figure, chart } of charts) {
     /** @type {Record<string, Values>} */
-    const lines = figure === "handled" ? { [JOURNAL]: published } : {};
+    const lines = figure === "handled" ? { [publishing]: published } : {};
     for (const stage of stages) {
       lines[stage.name] = stage[figure];
     }
@@ -118,10 +119,10 @@ export function openCharts(pipeline) {
 /**
  * Puts a stage in front of the others.
  * @param {string} stage
- * @param {string[]} stages
+ * @param {string[]} stages The first stands for publishing.
  */
 export function selectStage(stage, stages) {
-  selected = stage;
+  [selected, publishing = JOURNAL] = [stage, stages[0]];
   choice.replaceChildren(...stages.map((name) => make("option", { value: name }, name)));
   choice.value = stage;
   show();

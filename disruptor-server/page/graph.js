@@ -27,12 +27,17 @@ const ABOVE = 12;
 function steps(topology) {
   /** @type {Map<string, number>} */
   const depths = new Map();
+  const upstream = new Map(topology.stages.map(({ name, after }) => [name, after]));
+  /** @type {(name: string) => number} */
+  const depth = (name) => {
+    const found = depths.get(name) ?? Math.max(-1, ...(upstream.get(name) ?? []).map(depth)) + 1;
+    depths.set(name, found);
+    return found;
+  };
   /** @type {string[][]} */
   const steps = [];
-  for (const { name, after } of topology.stages) {
-    const depth = Math.max(-1, ...after.map((stage) => depths.get(stage) ?? -1)) + 1;
-    depths.set(name, depth);
-    (steps[depth] ??= []).push(name);
+  for (const { name } of topology.stages) {
+    (steps[depth(name)] ??= []).push(name);
   }
   return steps;
 }

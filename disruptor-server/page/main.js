@@ -1,7 +1,7 @@
 // The page's views, and their refresh.
 
 import { updateAlerts } from "./alerts.js";
-import { Refused, hasToken, keepToken, readAlerts, readCluster, readPipelines } from "./api.js";
+import { Refused, hasToken, keepToken, readCluster, readOverview } from "./api.js";
 import { cluster } from "./cluster.js";
 import { find, setText } from "./dom.js";
 import { Rates, moment } from "./figures.js";
@@ -57,7 +57,7 @@ let timer;
 
 function show() {
   if (state) {
-    updateAlerts(state.alerts, view === pipeline ? (names[0] ?? "") : "");
+    updateAlerts(state, view === pipeline ? (names[0] ?? "") : "");
     view.update(state);
   }
   const title = [view.title(...names), "disruptor"].filter((part) => part).join(" – ");
@@ -65,31 +65,17 @@ function show() {
   document.title = alerts > 0 ? `(${alerts}) ${title}` : title;
 }
 
-/**
- * Returns a pipeline that couldn't be opened: only an alert tells of it.
- * @param {Alert} alert
- * @returns {PipelineStatus}
- */
-const unopened = ({ pipeline = "", text }) => {
-  return { name: pipeline, state: "unavailable", events: 0, problem: text, stages: [] };
-};
-
 async function refresh() {
   clearTimeout(timer);
   try {
-    const [alerts, pipelines, cluster] = await Promise.all([readAlerts(), readPipelines(), readCluster()]);
+    const [{ alerts, pipelines }, cluster] = await Promise.all([readOverview(), readCluster()]);
     for (const { name, events, stages } of pipelines) {
       rates.next(name, events);
       for (const stage of stages) {
         rates.next(`${name}/${stage.name}`, stage.position);
       }
     }
-    const known = new Set(pipelines.map(({ name }) => name));
-    const others = alerts.filter(
-      ({ level, kind, pipeline }) =>
-        level === "critical" && ["unavailable", "replication"].includes(kind) && !known.has(pipeline ?? ""),
-    );
-    state = { pipelines: [...pipelines, ...others.map(unopened)], alerts, rates, cluster };
+    state = { pipelines, alerts, rates, cluster };
     show();
     answered = Date.now();
     offline.hidden = true;

@@ -16,6 +16,9 @@ const PAUSE = 30_000;
 /** The number of points in the small charts. */
 const POINTS = 60;
 
+/** What runs a pipeline, unless the server does. */
+const SOURCES = { agents: "(agents)", monitor: "(disruptor!)" };
+
 const body = find("pipelines", HTMLTableSectionElement);
 const filter = find("pipeline-filter", HTMLInputElement);
 const buttons = [...document.querySelectorAll("th button")];
@@ -31,6 +34,7 @@ let read = -Infinity;
 
 /** @param {string} name */
 function addRow(name) {
+  const source = make("span", { class: "quiet" });
   const link = make("a", { href: `#/pipelines/${encodeURIComponent(name)}` }, name);
   const [published, backlog] = [makeSparkline(), makeSparkline()];
   const [state, rate, waiting, stage] = [
@@ -42,7 +46,7 @@ function addRow(name) {
   const row = make(
     "tr",
     {},
-    make("th", { scope: "row" }, link),
+    make("th", { scope: "row" }, link, source),
     state,
     make("td", { class: "number" }, published.svg, rate),
     make("td", { class: "number" }, backlog.svg, waiting),
@@ -51,7 +55,7 @@ function addRow(name) {
   body.append(row);
   /** @type {Order} */
   const order = { name, state: 0, rate: 0, waiting: 0 };
-  return { row, state, rate, waiting, stage, published, backlog, order };
+  return { row, source, state, rate, waiting, stage, published, backlog, order };
 }
 
 /** Sorts and filters the rows. */
@@ -96,7 +100,7 @@ async function updateHistory() {
  * @param {number | undefined} rate
  * @param {string | undefined} leader Another server that leads the pipeline.
  */
-function updateRow({ name, state, stages }, alerts, rate, leader) {
+function updateRow({ name, source, state, stages }, alerts, rate, leader) {
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
   const worst = stages.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
@@ -107,6 +111,7 @@ function updateRow({ name, state, stages }, alerts, rate, leader) {
   const alert = alerts.find((alert) => alert.pipeline === name);
   setText(shown.state, alert ? label(alert) : leader ? `copy, led by ${leader}` : state);
   shown.state.className = `state ${alert?.level ?? "well"}`;
+  setText(shown.source, source ? ` ${SOURCES[source]}` : "");
   setText(shown.rate, count(rate));
   setText(shown.waiting, stages.length > 0 ? count(worst.waiting) : "–");
   setText(shown.stage, worst.name && `for ${worst.name}`);

@@ -22,9 +22,25 @@ const links = document.querySelectorAll("#parts a");
 const isNarrow = matchMedia("(max-width: 40rem)");
 
 /** What a stage's box says about its alert. @type {Record<string, string>} */
-const MARKS = { stuck: "stuck", no_progress: "doesn't go on", backlog: "late" };
+const MARKS = {
+  halted: "halted",
+  stuck: "stuck",
+  no_progress: "no progress",
+  backlog: "behind",
+  failing: "failing",
+  slow: "slow",
+  stopped: "paused",
+  dead_letters: "events failed",
+};
+
+/** The name of publishing in a pipeline of the embedding program, which may have a stage `journal`. */
+const PUBLISHED = "(published)";
 
 let name = "";
+/** The name of publishing among the stages. */
+let entry = JOURNAL;
+/** Where reading events starts, until the pipeline is known to have any. @type {string | undefined} */
+let unread;
 /** The stage that the charts have in front, or nothing before the first figures. */
 let selected = "";
 /** The names of all stages but the journal, when they are known. @type {string[] | undefined} */
@@ -45,7 +61,7 @@ function redraw() {
 /** @param {string} stage */
 function select(stage) {
   selected = stage;
-  selectStage(stage, [JOURNAL, ...(stages ?? [])]);
+  selectStage(stage, [entry, ...(stages ?? [])]);
   showAgain();
 }
 
@@ -64,6 +80,19 @@ async function loadTopology(pipeline) {
 }
 
 /**
+ * Returns the topology of a pipeline of the embedding program.
+ * @param {PipelineStatus} pipeline
+ * @returns {Topology}
+ */
+function topologyOf({ stages }) {
+  const all = stages.map(({ name, kind, after = [PUBLISHED] }) => ({ name, kind, after }));
+  return {
+    flow: all.map(({ name, after }) => `${name} after ${after.join(" and ")}`).join("; "),
+    stages: [{ name: PUBLISHED, kind: PUBLISHED, after: [] }, ...all],
+  };
+}
+
+/**
  * Shows a pipeline, and what the address names in it, such as `events/41`.
  * @param {string} [pipeline]
  * @param {string} [part]
@@ -73,16 +102,14 @@ function open(pipeline = "", part = "", from = "") {
   if (pipeline !== name) {
     [name, selected, stages, topology, showAgain] = [pipeline, "", undefined, undefined, () => {}];
     redraw();
-    void loadTopology(pipeline);
     rows.replaceChildren();
     setText(find("name", HTMLElement), pipeline);
     setText(state, "");
     setText(find("figures", HTMLElement), "");
     openCharts(pipeline);
-    openLetters(pipeline);
-    openPublish(pipeline);
-    openEvents(pipeline, from);
-  } else if (part === "events" && from) {
+    closeEvents();
+    unread = from;
+  } else if (part === "events" && from && entry === JOURNAL) {
     openEvents(pipeline, from);
   }
   for (const link of links) {
@@ -163,6 +190,17 @@ function update({ pipelines, alerts, rates, cluster }) {
     toggle.hidden = true;
     return;
   }
+  const isServed = !pipeline.source;
+  for (const part of document.querySelectorAll("#pipeline .served")) {
+    part.toggleAttribute("hidden", !isServed);
+  }
+  entry = isServed ? JOURNAL : PUBLISHED;
+  if (isServed && unread !== undefined) {
+    openLetters(name);
+    openPublish(name);
+    openEvents(name, unread);
+    unread = undefined;
+  }
   const names = pipeline.stages.map((stage) => stage.name);
   if (stages && names.join() !== stages.join()) {
     // The pipeline has another definition.
@@ -170,21 +208,26 @@ function update({ pipelines, alerts, rates, cluster }) {
     rows.replaceChildren();
   }
   stages = names;
-  if (!topology) {
+  if (!topology && isServed) {
     void loadTopology(pipeline.name);
+  } else if (!topology) {
+    topology = topologyOf(pipeline);
+    redraw();
   }
-  if (selected !== JOURNAL && !stages.includes(selected)) {
-    select(findWorst(pipeline, own) ?? JOURNAL);
+  if (selected !== entry && !stages.includes(selected)) {
+    select(findWorst(pipeline, own) ?? entry);
   }
-  toggle.hidden = pipeline.stages.length === 0 || pipeline.state === "unavailable";
+  toggle.hidden = !isServed || pipeline.stages.length === 0 || pipeline.state === "unavailable";
   setText(toggle, pipeline.state === "stopped" ? "Start the stages" : "Stop the stages");
   showAgain = () => showFigures(pipeline, own, rates);
   showAgain();
   const letters = own.find(({ kind }) => kind === "dead_letters");
-  updateLetters(
-    letters?.events ?? 0,
-    pipeline.stages.reduce((sum, stage) => sum + stage.failed, 0),
-  );
+  if (isServed) {
+    updateLetters(
+      letters?.events ?? 0,
+      pipeline.stages.reduce((sum, stage) => sum + stage.failed, 0),
+    );
+  }
 }
 
 /**
@@ -196,7 +239,7 @@ function showFigures(pipeline, alerts, rates) {
   const rate = rates.get(pipeline.name);
   setText(find("figures", HTMLElement), `${count(rate)} events/s, ${count(pipeline.events)} events`);
   showInputs(pipeline.inputs ?? []);
-  drawing?.update(JOURNAL, { rate, problem: "", level: "", isSelected: selected === JOURNAL });
+  drawing?.update(entry, { rate, problem: "", level: "", isSelected: selected === entry });
   find("stages", HTMLTableElement).hidden = pipeline.stages.length === 0;
 
   pipeline.stages.forEach((stage, index) => {

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use disruptor_api::Definition;
 use disruptor_engine::{Engine, MessageType};
+use disruptor_runtime::Monitor;
 
-use crate::observe::Engines;
+use crate::observe::Embedded;
 use crate::pipeline::{Stage, StageKinds};
 use crate::{ClusterOptions, ClusterSettings, Token};
 
@@ -21,7 +22,7 @@ pub struct Builder {
     pub(crate) tokens: Vec<Token>,
     pub(crate) pipelines: Vec<Definition>,
     pub(crate) kinds: StageKinds,
-    pub(crate) engines: Engines,
+    pub(crate) embedded: Embedded,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) cluster_options: ClusterOptions,
     pub(crate) logs: bool,
@@ -38,7 +39,7 @@ impl Default for Builder {
             tokens: Vec::new(),
             pipelines: Vec::new(),
             kinds: StageKinds::default(),
-            engines: Engines::default(),
+            embedded: Embedded::default(),
             cluster: None,
             cluster_options: ClusterOptions::default(),
             logs: false,
@@ -108,13 +109,30 @@ impl Builder {
         self
     }
 
-    /// Shows the agents of an engine in this program at `/api/v1/agents`, where clients can also restart
-    /// them.
+    /// Shows an engine of this program in the metrics, alerts and history, as a pipeline called `agents`
+    /// whose stages are its agents. Further engines are called `agents-2` and so on. Clients can also list
+    /// and restart the agents at `/api/v1/agents`.
     ///
     /// The engine stays yours. To [stop](Engine::stop) it, stop the server first, and take the engine out of
     /// the `Arc`.
     pub fn agents<M: MessageType>(mut self, engine: Arc<Engine<M>>) -> Self {
-        self.engines.add(engine);
+        self.embedded.add_engine(None, engine);
+        self
+    }
+
+    /// Does what [`agents`](Self::agents) does, under a name of your choice.
+    pub fn agents_as<M: MessageType>(mut self, name: impl Into<String>, engine: Arc<Engine<M>>) -> Self {
+        self.embedded.add_engine(Some(name.into()), engine);
+        self
+    }
+
+    /// Shows a running `disruptor!` pipeline in the metrics, alerts and history, under this name. Get its
+    /// monitor from [`Running::monitor`](disruptor_runtime::Running::monitor). It costs the stages nothing.
+    ///
+    /// The name follows the rules for a served pipeline's. While one of those has the same, this one is shown
+    /// as `NAME.embedded`.
+    pub fn monitor(mut self, name: impl Into<String>, monitor: Monitor) -> Self {
+        self.embedded.add_monitor(name.into(), monitor);
         self
     }
 

@@ -7,6 +7,7 @@ use std::{fmt, thread};
 
 use disruptor_api::Definition;
 use disruptor_cluster::{outside_runtime, unblock};
+use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
@@ -132,7 +133,8 @@ impl Server {
             }
             None => None,
         };
-        let observer = Observer::open(Arc::clone(&pipelines), cluster.clone(), builder.engines.clone());
+        let observer =
+            Observer::open(Arc::clone(&pipelines), cluster.clone(), std::mem::take(&mut builder.embedded));
         let app = Arc::new(App::new(
             pipelines,
             cluster,
@@ -157,6 +159,15 @@ impl Server {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Does what [`Builder::monitor`] does, for a pipeline that starts after the server. It replaces a
+    /// monitor with the same name, such as that of a run that has failed.
+    ///
+    /// # Errors
+    /// Returns [`Error::Config`] if the name is invalid, or that of an engine.
+    pub fn monitor(&self, name: impl Into<String>, monitor: Monitor) -> Result<(), Error> {
+        Ok(self.running().app.observer.replace_monitor(name.into(), monitor)?)
     }
 
     /// Reads the configuration again: new pipelines, tokens, origins, limits and the certificate. Connections
@@ -258,7 +269,7 @@ impl Running {
         let Self { watch, runtime, app, connections, traces, .. } = self;
         app.stop();
         drop(watch);
-        app.observer.save();
+        app.observer.save_history();
         let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
         let left = || deadline.saturating_duration_since(Instant::now());
         // Another server takes over what this one leads.
@@ -276,6 +287,7 @@ impl Running {
 
 /// Reads the configuration, and returns it with what stages can use.
 fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
+    builder.embedded.check()?;
     let mut kinds = builder.kinds.clone();
     let mut config = match &builder.config {
         Some(path) => Config::open(path, &mut kinds)?,

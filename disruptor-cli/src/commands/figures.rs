@@ -1,17 +1,14 @@
-//! Figures from what a server says at two moments.
+//! The rows of `top` and `monitor`: rates from two overviews, and the server's alerts beside them.
 
 use std::time::Instant;
 
-use disruptor_client::{PipelineState, PipelineStatus, StageStatus};
+use disruptor_client::api::{Alert, AlertKind, AlertLevel, Overview, PipelineStatus};
 use serde_json::{Value, json};
 
-use crate::output::{duration, plain, short};
+use crate::output::plain;
 
-/// A stage that needs this long for an event is stuck, or what it waits for is.
-const STUCK: f64 = 5.0;
-
-/// A backlog that takes longer than this many seconds needs attention.
-const SLOW: f64 = 1.0;
+/// The row for alerts that are about no pipeline. No pipeline has this name.
+const SERVER: &str = "(server)";
 
 /// Compares what the server says with what it said before.
 #[derive(Debug, Default)]
@@ -26,152 +23,133 @@ pub(crate) struct Figures {
 }
 
 /// A pipeline and its stages.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Pipeline {
     pub(crate) line: Line,
     pub(crate) stages: Vec<Line>,
 }
 
 /// The figures of a pipeline or a stage.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Line {
     pub(crate) name: String,
     /// The pipeline's state, or the stage's kind.
     pub(crate) state: String,
-    /// Events a second.
+    /// Events per second.
     pub(crate) rate: f64,
     pub(crate) backlog: u64,
     /// Seconds from the publication of an event until it was handled.
     pub(crate) latency: Option<f64>,
     pub(crate) failed: u64,
-    /// What needs attention.
+    /// Its worst alert.
     pub(crate) problem: Option<Trouble>,
 }
 
-/// Something that needs attention.
+/// An alert as it is shown.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Trouble {
     /// What it is, in one word: `slow`.
-    pub(crate) kind: &'static str,
+    pub(crate) kind: String,
+    pub(crate) is_critical: bool,
     /// What it is, and what to do about it.
     pub(crate) text: String,
 }
 
 impl Trouble {
-    fn new(kind: &'static str, text: String) -> Option<Self> {
-        Some(Self { kind, text })
+    /// Only a served pipeline has commands that show its events.
+    fn new(alert: &Alert, is_served: bool) -> Self {
+        let name = alert.pipeline.as_deref().unwrap_or_default();
+        let command = match (alert.kind, alert.event) {
+            _ if !is_served => String::new(),
+            (AlertKind::DeadLetters, _) => format!("`disruptor event dead {name}` lists them."),
+            (_, Some(event)) => format!("`disruptor event read {name} --from {event} -n 1` shows the event."),
+            _ => String::new(),
+        };
+        // Scripts match these words in the output of `monitor watch`.
+        let kind = match alert.kind {
+            AlertKind::NoProgress => "waiting".to_owned(),
+            AlertKind::Backlog => "slow".to_owned(),
+            AlertKind::DeadLetters => "failing".to_owned(),
+            kind => kind.to_string(),
+        };
+        let text = plain(format!("{}. {} {command}", alert.text, alert.help).trim_end());
+        Self { kind, is_critical: alert.level == AlertLevel::Critical, text }
     }
 }
 
 impl Sampler {
     /// Returns the figures since the last call. The first has no rates.
-    pub(crate) fn add(&mut self, statuses: Vec<PipelineStatus>) -> Figures {
+    pub(crate) fn add(&mut self, overview: Overview) -> Figures {
         let now = Instant::now();
-        let before = self.last.take().map(|(then, before)| ((now - then).as_secs_f64(), before));
-        let pipelines = statuses.iter().map(|status| Pipeline::of(status, before.as_ref())).collect();
-        self.last = Some((now, statuses));
-        Figures { pipelines }
+        let (then, before) = self.last.take().unwrap_or((now, Vec::new()));
+        let pipeline = |status: &PipelineStatus| {
+            Pipeline::new(
+                status,
+                before.iter().find(|last| last.name == status.name),
+                (now - then).as_secs_f64(),
+            )
+        };
+        let mut figures = Figures { pipelines: overview.pipelines.iter().map(pipeline).collect() };
+        for alert in &overview.alerts {
+            let is_served =
+                |it: &PipelineStatus| alert.pipeline.as_ref() == Some(&it.name) && it.source.is_served();
+            let trouble = Trouble::new(alert, overview.pipelines.iter().any(is_served));
+            // The worst comes first.
+            figures.line_of(alert).problem.get_or_insert(trouble);
+        }
+        self.last = Some((now, overview.pipelines));
+        figures
     }
 }
 
 impl Pipeline {
-    fn of(status: &PipelineStatus, before: Option<&(f64, Vec<PipelineStatus>)>) -> Self {
-        let last = before.and_then(|(_, all)| all.iter().find(|last| last.name == status.name));
-        let rate = |now: u64, then: Option<u64>| match (then, before) {
-            (Some(then), Some((seconds, _))) => now.saturating_sub(then) as f64 / seconds,
-            _ => 0.0,
-        };
+    fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
+        let rate =
+            |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
         let mut stages = vec![];
         for stage in &status.stages {
             let last = last.and_then(|last| last.stages.iter().find(|last| last.name == stage.name));
-            let rate = rate(stage.position, last.map(|last| last.position));
-            let has_failed = last.is_some_and(|last| stage.failed > last.failed);
-            // A stage that takes large batches has events to go at any single moment.
-            let waiting = last.map_or(0, |last| last.waiting.min(stage.waiting));
             stages.push(Line {
                 name: stage.name.clone(),
                 state: stage.kind.clone(),
-                rate,
+                rate: rate(stage.position, last.map(|last| last.position)),
                 backlog: stage.lag,
                 latency: stage.latency,
                 failed: stage.failed,
-                problem: problem(&status.name, stage, waiting, rate, has_failed),
+                problem: None,
             });
         }
-        let slowest = |latency: fn(&Line) -> f64| stages.iter().map(latency).fold(0.0, f64::max);
-        let problem = match status.state {
-            PipelineState::Stopped => Trouble::new(
-                "stopped",
-                format!("its stages are stopped: `disruptor pipeline start {}` lets them go on", status.name),
-            ),
-            PipelineState::Unavailable => {
-                let reason = plain(status.problem.as_deref().unwrap_or("its journal can't be written"));
-                Trouble::new("unavailable", format!("it takes no events: {reason}"))
-            }
-            _ => None,
-        };
-        let latency = slowest(|stage| stage.latency.unwrap_or(0.0));
         let line = Line {
             name: status.name.clone(),
-            state: match status.state {
-                PipelineState::Running => "running",
-                PipelineState::Stopped => "stopped",
-                PipelineState::Unavailable => "unavailable",
-                _ => "unknown",
-            }
-            .to_owned(),
+            state: json!(status.state).as_str().unwrap_or_default().to_owned(),
             rate: rate(status.events, last.map(|last| last.events)),
             backlog: stages.iter().map(|stage| stage.backlog).max().unwrap_or(0),
-            latency: (latency > 0.0).then_some(latency),
+            latency: stages.iter().filter_map(|stage| stage.latency).reduce(f64::max),
             failed: stages.iter().map(|stage| stage.failed).sum(),
-            problem,
+            problem: None,
         };
         Self { line, stages }
     }
 }
 
-/// Returns what needs attention in a stage, and why. `waiting` is the number of events that it could have
-/// handled all the time since the last look.
-fn problem(
-    pipeline: &str,
-    stage: &StageStatus,
-    waiting: u64,
-    rate: f64,
-    has_failed: bool,
-) -> Option<Trouble> {
-    let error = stage.last_error.as_deref().map(|error| format!("; last error: {}", plain(error)));
-    let error = error.unwrap_or_default();
-    if let Some(seconds) = stage.busy_for.filter(|seconds| *seconds > STUCK) {
-        let (position, time) = (stage.position, duration(seconds));
-        let look = format!("`disruptor event read {pipeline} --from {position} -n 1` shows it");
-        return Trouble::new(
-            "stuck",
-            format!("it has been handling event {position} for {time}: {look}{error}"),
-        );
-    }
-    // A stage after a slow one has events to go, too, but can't handle them yet.
-    if stage.waiting > 0 && rate == 0.0 && !error.is_empty() {
-        let lag = short(stage.lag as f64);
-        return Trouble::new("waiting", format!("it doesn't get on, with {lag} events to go{error}"));
-    }
-    if rate > 0.0 && waiting as f64 / rate > SLOW {
-        let time = duration(stage.waiting as f64 / rate);
-        return Trouble::new(
-            "slow",
-            format!("it is slow: the events that are there will take it {time}{error}"),
-        );
-    }
-    let list = format!("`disruptor event dead {pipeline}` lists them");
-    if has_failed {
-        return Trouble::new(
-            "failing",
-            format!("it gives up on events, {} so far: {list}{error}", stage.failed),
-        );
-    }
-    None
-}
-
 impl Figures {
+    /// Returns the line of an alert's stage, or else that of its pipeline, which is added if there is none.
+    fn line_of(&mut self, alert: &Alert) -> &mut Line {
+        let name = alert.pipeline.as_deref().unwrap_or(SERVER);
+        let index = self.pipelines.iter().position(|it| it.line.name == name).unwrap_or_else(|| {
+            let line = Line { name: name.to_owned(), state: "-".to_owned(), ..Line::default() };
+            self.pipelines.push(Pipeline { line, stages: Vec::new() });
+            self.pipelines.len() - 1
+        });
+        let Pipeline { line, stages } = &mut self.pipelines[index];
+        stages.iter_mut().find(|stage| alert.stage.as_ref() == Some(&stage.name)).unwrap_or(line)
+    }
+
+    /// Returns the number of pipelines.
+    pub(crate) fn count(&self) -> usize {
+        self.pipelines.iter().filter(|it| it.line.name != SERVER).count()
+    }
+
     /// Returns a row for each stage, and one for each pipeline.
     pub(crate) fn to_json(&self) -> Value {
         let mut rows = vec![];
@@ -197,52 +175,59 @@ impl Figures {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use disruptor_client::api::{StageStatus, build};
+
     use super::*;
 
-    fn stage(name: &str, position: u64, lag: u64) -> StageStatus {
-        let stage = json!({
-            "name": name, "kind": "http", "position": position, "lag": lag, "waiting": lag, "handled": position,
-            "withheld": 0, "failed": 0, "latency": 0.002,
-        });
-        serde_json::from_value(stage).expect("a stage")
-    }
-
-    /// A pipeline whose second stage is slow, and one that is idle.
-    pub(crate) fn statuses(second: u64) -> Vec<PipelineStatus> {
-        let status = |name: &str, events: u64, stages: Vec<StageStatus>| {
-            let status = json!({"name": name, "state": "running", "events": events, "stages": stages});
-            serde_json::from_value(status).expect("a pipeline")
-        };
+    /// A pipeline that is idle, and one whose second stage is slow.
+    pub(crate) fn overview(second: u64) -> Overview {
         let events = 10_000 * second;
-        let mut notify = stage("notify", 100 * second, events - 100 * second);
-        notify.last_error = Some("the target gave no answer\u{1b}[2J".to_owned());
-        let orders = status("orders", events, vec![stage("check", events, 0), notify]);
-        vec![status("archive", 5, vec![]), orders]
+        let stage = |name: &str, position: u64| {
+            let (name, kind, lag) = (name.to_owned(), "http".to_owned(), events - position);
+            build!(StageStatus { name, kind, position, lag, latency: Some(0.002) })
+        };
+        let stages = vec![stage("check", events), stage("notify", 100 * second)];
+        let alert = build!(Alert {
+            kind: AlertKind::Backlog,
+            pipeline: Some("orders".to_owned()),
+            stage: Some("notify".to_owned()),
+            text: "notify is slow\u{1b}[2J".to_owned(),
+            help: "Scale it.".to_owned(),
+        });
+        let pipelines = vec![
+            build!(PipelineStatus { name: "archive".to_owned(), events: 5 }),
+            build!(PipelineStatus { name: "orders".to_owned(), events, stages }),
+        ];
+        build!(Overview { pipelines, alerts: vec![alert] })
     }
 
     /// Figures in which `orders/notify` is slow.
     pub(crate) fn slow_figures() -> Figures {
         let mut sampler = Sampler::default();
-        sampler.add(statuses(1));
+        sampler.add(overview(1));
         sampler.last.as_mut().expect("the first").0 -= std::time::Duration::from_secs(1);
-        sampler.add(statuses(2))
+        sampler.add(overview(2))
     }
 
     #[test]
-    fn a_slow_stage_is_marked_with_the_time_that_it_needs() {
+    fn an_alert_marks_its_stage_and_stays_text() {
         let figures = slow_figures();
         let stages = &figures.pipelines[1].stages;
-        assert!(stages[0].problem.is_none() && stages[0].rate > 9_000.0, "{stages:?}");
-        let problem = &stages[1].problem.as_ref().expect("it is slow").text;
-        assert!(problem.contains("it is slow") && problem.contains("3 min"), "{problem}");
-        assert!(problem.contains("gave no answer\\u{1b}[2J"), "{problem}");
+        assert!(stages[0].problem.is_none() && stages[0].rate > stages[1].rate, "{stages:?}");
+        assert_eq!(
+            stages[1].problem.as_ref().expect("it is slow").text,
+            "notify is slow\\u{1b}[2J. Scale it."
+        );
     }
 
     #[test]
-    fn a_stuck_stage_is_marked_with_its_event() {
-        let mut stuck = stage("notify", 41, 3);
-        stuck.busy_for = Some(60.0);
-        let problem = problem("orders", &stuck, 3, 0.0, false).expect("it is stuck").text;
-        assert!(problem.contains("event 41 for 60.0 s") && problem.contains("--from 41 -n 1"), "{problem}");
+    fn alerts_about_an_input_and_about_the_server_are_shown_too() {
+        let mut overview = overview(1);
+        overview.alerts[0].stage = Some("logs".to_owned());
+        overview.alerts.push(build!(Alert { kind: AlertKind::Disk }));
+        let figures = Sampler::default().add(overview);
+        let marked = figures.pipelines.iter().filter(|it| it.line.problem.is_some());
+        assert_eq!(marked.map(|it| &it.line.name).collect::<Vec<_>>(), ["orders", SERVER]);
+        assert_eq!(figures.count(), 2);
     }
 }

@@ -14,6 +14,7 @@ mod figures;
 mod history;
 mod journal;
 mod monitor;
+mod overview;
 mod pipeline;
 #[cfg(target_os = "linux")]
 mod ring;

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::figures::{Figures, Sampler};
+use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::{Code, Failure};
@@ -31,6 +32,8 @@ pub(crate) struct Monitor {
     /// End after this many looks
     #[arg(long, short = 'n', global = true)]
     limit: Option<u64>,
+    #[command(flatten)]
+    limits: Limits,
 }
 
 #[derive(Debug, Subcommand)]
@@ -82,17 +85,20 @@ impl Monitor {
         let client = client::connect_patiently(shared, Duration::MAX)?;
         let (mut sampler, mut printer) = (Sampler::default(), Printer::new(shared.output));
         let mut requests = [0.0; 2];
-        if let What::Pipeline { name } = &self.what {
+        let first = sampler.add(self.limits.ask(&client)?);
+        if let What::Pipeline { name } = &self.what
+            && !first.pipelines.iter().any(|it| it.line.name == *name)
+        {
+            // The server's error suggests other names.
             client.pipeline(name).get()?;
         }
-        sampler.add(client.pipelines()?);
         if let What::System = self.what {
             requests = count_requests(&client.metrics()?);
         }
         let mut troubles = BTreeMap::new();
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
             thread::sleep(Duration::from_secs_f64(self.every));
-            let figures = sampler.add(client.pipelines()?);
+            let figures = sampler.add(self.limits.ask(&client)?);
             match &self.what {
                 What::System => {
                     let now = count_requests(&client.metrics()?);
@@ -143,7 +149,7 @@ fn system(figures: &Figures, [requests, errors]: [f64; 2]) -> Value {
     let lines = || figures.pipelines.iter().map(|it| &it.line);
     let latency = lines().filter_map(|line| line.latency).fold(0.0, f64::max);
     json!({
-        "pipelines": figures.pipelines.len(),
+        "pipelines": figures.count(),
         "events_per_second": lines().map(|line| line.rate).sum::<f64>(),
         "requests_per_second": requests,
         "errors_per_second": errors,
@@ -154,14 +160,14 @@ fn system(figures: &Figures, [requests, errors]: [f64; 2]) -> Value {
 }
 
 /// Returns what needs attention, by its name: `orders` or `orders/notify`.
-fn troubles(figures: &Figures) -> BTreeMap<String, (&'static str, String)> {
+fn troubles(figures: &Figures) -> BTreeMap<String, (String, String)> {
     let mut troubles = BTreeMap::new();
     for pipeline in &figures.pipelines {
         let name = &pipeline.line.name;
         let stages = pipeline.stages.iter().map(|stage| (format!("{name}/{}", stage.name), stage));
         for (subject, line) in std::iter::once((name.clone(), &pipeline.line)).chain(stages) {
             if let Some(problem) = &line.problem {
-                troubles.insert(subject, (problem.kind, problem.text.clone()));
+                troubles.insert(subject, (problem.kind.clone(), problem.text.clone()));
             }
         }
     }
@@ -169,9 +175,9 @@ fn troubles(figures: &Figures) -> BTreeMap<String, (&'static str, String)> {
 }
 
 /// Returns a row for each thing that has begun or ceased to need attention.
-fn changes(before: &mut BTreeMap<String, (&'static str, String)>, figures: &Figures) -> Vec<Value> {
+fn changes(before: &mut BTreeMap<String, (String, String)>, figures: &Figures) -> Vec<Value> {
     let now = troubles(figures);
-    let is_new = |subject: &String, kind: &str| before.get(subject).is_none_or(|(before, _)| *before != kind);
+    let is_new = |subject: &String, kind: &str| before.get(subject).is_none_or(|(before, _)| before != kind);
     let mut rows = vec![];
     for (subject, (kind, text)) in &now {
         if is_new(subject, kind) {

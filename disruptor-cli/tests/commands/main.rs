@@ -4,6 +4,7 @@
 mod common;
 
 mod api;
+mod check;
 mod local;
 mod manage;
 mod program;

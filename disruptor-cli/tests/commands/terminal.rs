@@ -29,7 +29,7 @@ impl Terminal {
         let (pty, pts) = open().expect("a terminal");
         pty.resize(Size::new(rows, columns)).expect("resized");
         let program = Command::new(PROGRAM)
-            .args(["top", "--every", "0.3", "--url", &server.url])
+            .args(["top", "--every", "0.3", "--backlog", "500", "--url", &server.url])
             .env("TERM", "xterm-256color")
             .env_remove("NO_COLOR")
             .env(variable.0, variable.1)
@@ -79,7 +79,7 @@ fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
         server.command(&["event", "generate", "orders", "--rate", rate]).spawn().expect("the program");
     for (rows, columns) in [(24, 80), (50, 160)] {
         let mut terminal = Terminal::start(&server, rows, columns, ("A", "B"));
-        let shown = terminal.wait_for(&["! orders/score: it is slow", "LATENCY", "q end", "s sort"]);
+        let shown = terminal.wait_for(&["! orders/score: score is", "LATENCY", "q end", "s sort"]);
         // On a busy machine, writing files may be slow, too.
         let marked = shown.lines().find(|line| line.starts_with("! "));
         assert!(marked.is_some_and(|line| line.contains("score")), "{shown}");
@@ -101,7 +101,7 @@ fn no_color_turns_colours_off() {
     server.run(&["pipeline", "stop", "orders"]);
     let colours = |variable| {
         let mut terminal = Terminal::start(&server, 24, 80, variable);
-        terminal.wait_for(&["its stages are stopped"]);
+        terminal.wait_for(&["Its stages were stopped"]);
         let parser = terminal.screen.lock().expect("no panic");
         let cells = (0..24).flat_map(|row| (0..80).map(move |column| (row, column)));
         let is_coloured = |(row, column)| {

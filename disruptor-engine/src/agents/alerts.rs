@@ -1,87 +1,20 @@
 //! Reports agents that are stuck, fall behind or keep failing.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use disruptor_runtime::Sequence;
+
 use super::shared::{Lags, Shared};
+use super::{Backend, Engine, MessageType};
+use crate::health::{AlertLimits, AlertReason, Reading, Tracker};
 use crate::supervise::{Latency, Status as AgentStatus};
 
-/// The time between two looks at the agents.
+/// The time between two readings of the agents.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The time within which restarts and errors are counted.
-const MINUTE: Duration = Duration::from_secs(60);
-
-/// The limits beyond which an engine reports an agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use = "limits take effect with `EngineBuilder::on_alert`"]
-pub struct AlertLimits {
-    busy_for: Duration,
-    lag: u64,
-    latency: Duration,
-    restarts: usize,
-    errors: usize,
-}
-
-impl Default for AlertLimits {
-    /// Reports an agent that handles one message for 10 seconds, is 100,000 messages behind, was created anew
-    /// three times within a minute, or failed 60 times within a minute. Latencies have no limit.
-    fn default() -> Self {
-        Self {
-            busy_for: Duration::from_secs(10),
-            lag: 100_000,
-            latency: Duration::MAX,
-            restarts: 3,
-            errors: 60,
-        }
-    }
-}
-
-impl AlertLimits {
-    /// Sets how long an agent may handle one message.
-    pub fn busy_for(self, busy_for: Duration) -> Self {
-        Self { busy_for, ..self }
-    }
-
-    /// Sets how many messages an agent may be behind.
-    pub fn lag(self, lag: u64) -> Self {
-        Self { lag, ..self }
-    }
-
-    /// Sets within which time 99 % of the last seconds' messages must reach an agent.
-    pub fn latency(self, latency: Duration) -> Self {
-        Self { latency, ..self }
-    }
-
-    /// Sets how often an agent must fail within a minute to be reported.
-    pub fn errors(self, errors: usize) -> Self {
-        Self { errors, ..self }
-    }
-
-    /// Sets how often an agent must be created anew within a minute to be reported.
-    pub fn restarts(self, restarts: usize) -> Self {
-        Self { restarts, ..self }
-    }
-}
-
-/// Why an engine reports an agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum AlertReason {
-    /// It has been handling one message for too long.
-    Stuck,
-    /// It is too many messages behind.
-    Behind,
-    /// It was created anew too often.
-    Failing,
-    /// Messages take too long to reach it.
-    Slow,
-    /// It fails too often.
-    Errors,
-}
 
 /// A report about an agent. It prints as a sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,60 +47,91 @@ impl fmt::Display for Alert {
                 write!(f, "messages take up to {latency:.0?} to reach agent `{name}`")
             }
             AlertReason::Errors => write!(f, "agent `{name}` has failed {errors} times, last with: {error}"),
+            AlertReason::Stalled => write!(f, "agent `{name}` makes no progress; last error: {error}"),
+            AlertReason::Halted => {
+                write!(f, "agent `{name}` has halted: {}", self.agent.halted.as_deref().unwrap_or(error))
+            }
         }
     }
 }
 
 pub(super) type Hook = Box<dyn FnMut(&Alert) + Send>;
 
-/// Looks at the agents every second, until the other end of `stops` is dropped.
-pub(super) fn watch(
-    lags: &Lags,
-    agents: &[Arc<Shared>],
-    limits: AlertLimits,
-    mut hook: Hook,
-    stops: &Receiver<()>,
-) {
-    let mut reported = BTreeSet::new();
-    let mut restarts = vec![Recent::default(); agents.len()];
-    let mut errors = restarts.clone();
-    while stops.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        for (index, agent) in lags.statuses(agents).into_iter().enumerate() {
-            let latency = agents[index].recent_latency(&agent.histogram);
-            for (reason, is_beyond) in [
-                (AlertReason::Stuck, agent.busy_for.is_some_and(|time| time >= limits.busy_for)),
-                (AlertReason::Behind, agent.lag > limits.lag),
-                (AlertReason::Failing, restarts[index].count(agent.restarts) >= limits.restarts),
-                (AlertReason::Slow, latency.is_some_and(|latency| latency.p99 > limits.latency)),
-                (AlertReason::Errors, errors[index].count(agent.errors) >= limits.errors),
-            ] {
-                // Each is reported once, and again only after it was over.
-                if !is_beyond {
-                    reported.remove(&(index, reason));
-                } else if reported.insert((index, reason)) {
-                    hook(&Alert { reason, agent: agent.clone(), latency });
+/// Reads the agents of an engine for the rules.
+pub(super) struct Probe {
+    lags: Lags,
+    agents: Vec<Arc<Shared>>,
+    /// For each agent, the indices of the workers directly before it.
+    upstream: Vec<Vec<usize>>,
+}
+
+impl Probe {
+    fn read(&self) -> Vec<(AgentStatus, Reading, Option<Latency>)> {
+        let statuses = self.lags.statuses(&self.agents);
+        let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
+        let read = |(index, status): (usize, AgentStatus)| {
+            let held_back = self.upstream[index].iter().map(|upstream| lags[*upstream]).max().unwrap_or(0);
+            let (waiting, latency) =
+                (status.lag.saturating_sub(held_back), self.agents[index].recent_latency(&status.histogram));
+            let reading = Reading { waiting, latency: latency.map(|it| it.p99), ..Reading::from(&status) };
+            (status, reading, latency)
+        };
+        statuses.into_iter().enumerate().map(read).collect()
+    }
+
+    /// Applies the rules every second, until the other end of `stops` is dropped.
+    pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
+        let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
+        let mut reported = BTreeSet::new();
+        while stops.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let (before, now) = (std::mem::take(&mut reported), Instant::now());
+            for (index, (agent, reading, latency)) in self.read().into_iter().enumerate() {
+                trackers[index].record(reading, now);
+                for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {
+                    // Each is reported once, and again only after it was over.
+                    if reported.insert((index, reason)) && !before.contains(&(index, reason)) {
+                        hook(&Alert { reason, agent: agent.clone(), latency });
+                    }
                 }
             }
         }
     }
 }
 
-/// Counts how often something happened within the last minute.
-#[derive(Clone, Debug, Default)]
-struct Recent {
-    seen: u64,
-    times: VecDeque<Instant>,
-}
+impl<M: MessageType> Engine<M> {
+    pub(super) fn probe(&self) -> Probe {
+        let upstream = |worker: &Arc<Shared>| {
+            let after =
+                self.order.iter().filter(|(name, _)| *name == worker.agent).flat_map(|(_, after)| after);
+            let after: Vec<_> = after.collect();
+            (0..self.agents.len()).filter(|other| after.contains(&&self.agents[*other].agent)).collect()
+        };
+        let upstream = self.agents.iter().map(upstream).collect();
+        Probe { lags: self.backend.lags(), agents: self.agents.clone(), upstream }
+    }
 
-impl Recent {
-    /// Takes the number of all times so far, and returns that of the last minute.
-    fn count(&mut self, all: u64) -> usize {
-        let now = Instant::now();
-        self.times.extend((self.seen..all).map(|_| now));
-        self.seen = all;
-        while self.times.front().is_some_and(|time| now.duration_since(*time) > MINUTE) {
-            self.times.pop_front();
+    /// Returns for each agent its status, what the rules need, and its direct upstream agents.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn readings(&self) -> Vec<(AgentStatus, Reading, Vec<String>)> {
+        let probe = self.probe();
+        let names = |indices: &Vec<usize>| indices.iter().map(|at| self.agents[*at].name.clone()).collect();
+        let readings = probe.read().into_iter().zip(&probe.upstream);
+        readings.map(|((status, reading, _), upstream)| (status, reading, names(upstream))).collect()
+    }
+
+    /// Returns the limits of the [alert hook](super::EngineBuilder::on_alert), or the default ones.
+    pub fn alert_limits(&self) -> AlertLimits {
+        self.alert_limits
+    }
+
+    /// Returns the number of published messages. For a durable engine, that of all committed ones since its
+    /// stream was created.
+    #[must_use]
+    pub fn published(&self) -> Sequence {
+        match &self.backend {
+            Backend::Memory(ring) => ring.monitor.published(),
+            Backend::Durable(stream, _) => stream.committed(),
         }
-        self.times.len()
     }
 }

@@ -12,7 +12,8 @@ use disruptor_journal::{Decode, Encode};
 use disruptor_runtime::ThreadPlace;
 use disruptor_runtime::wait::Wait;
 
-use super::alerts::{self, Alert, AlertLimits, Hook};
+use super::AlertLimits;
+use super::alerts::{Alert, Hook};
 use super::codec::Codec;
 use super::lanes::Lanes;
 use super::options::AgentOptions;
@@ -151,9 +152,9 @@ impl<M: MessageType> EngineBuilder<M> {
             self.start_in_memory(&workers)?
         };
         if let Some((limits, hook)) = alerts {
-            let (lags, agents) = (engine.backend.lags(), engine.agents.clone());
-            let (end, stops) = channel();
-            let watch = move || alerts::watch(&lags, &agents, limits, hook, &stops);
+            engine.alert_limits = limits;
+            let (probe, (end, stops)) = (engine.probe(), channel());
+            let watch = move || probe.watch(limits, hook, &stops);
             // Nobody waits for this thread: the user's hook may not return.
             thread::Builder::new().name("alerts".to_owned()).spawn(watch).map_err(Error::Thread)?;
             engine.alerts = Some(end);

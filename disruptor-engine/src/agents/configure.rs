@@ -168,6 +168,7 @@ mod tests {
         }
         example.defaults.cores.take().expect("it is shown");
         example.defaults.priority.take().expect("it is shown");
+        example.alerts.lag.take().expect("it is shown");
         example.alerts.latency.take().expect("it is shown");
         example.stream.keep_at_most.take().expect("it is shown");
 

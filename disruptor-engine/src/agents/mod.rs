@@ -28,8 +28,9 @@ use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+pub use crate::health::{AlertLimits, AlertReason};
 pub use agent::{Agent, Context};
-pub use alerts::{Alert, AlertLimits, AlertReason};
+pub use alerts::Alert;
 pub use builder::EngineBuilder;
 use codec::Codec;
 pub use control::Control;
@@ -86,6 +87,7 @@ pub struct Engine<M: MessageType> {
     threads: Vec<JoinHandle<()>>,
     /// Ends the thread that reports agents when it is dropped.
     alerts: Option<Sender<()>>,
+    alert_limits: AlertLimits,
 }
 
 /// Where an engine keeps its messages.
@@ -117,6 +119,7 @@ impl<M: MessageType> Engine<M> {
             agents: Vec::new(),
             threads: Vec::new(),
             alerts: None,
+            alert_limits: AlertLimits::default(),
         }
     }
 

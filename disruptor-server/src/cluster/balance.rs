@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_cluster::membership::{self, Members, State};
 use disruptor_cluster::replication::{Role, Status};
 use disruptor_engine::Sequence;
+use disruptor_engine::supervise::Backoff;
 
 use super::{Cluster, Replica};
 use crate::util::{lock, log};
@@ -37,7 +38,7 @@ pub(super) struct Steadiness {
     /// if it has that much.
     goal: Sequence,
     /// When this server last asked for the lead, and how long it then waits.
-    asked: Option<(Instant, Duration)>,
+    asked: Option<(Instant, Duration, Backoff)>,
     /// When this server last offered its lead.
     offered: Option<Instant>,
     /// The number of operators' promotions that are on their way.
@@ -58,14 +59,15 @@ impl Steadiness {
         } else if self.since.is_none_or(|(epoch, _)| epoch != status.epoch) {
             self.since = Some((status.epoch, now));
         }
-        let may_ask = self.asked.is_none_or(|(time, backoff)| now >= time + backoff);
+        let may_ask = self.asked.as_ref().is_none_or(|(time, delay, _)| now >= *time + *delay);
         self.since.is_some_and(|(_, time)| now >= time + CALM)
             && (status.role == Role::Leader || is_current && may_ask)
     }
 
     fn note_request(&mut self, now: Instant) {
-        let recent = self.asked.filter(|(time, _)| now < *time + 2 * BACKOFF.1);
-        self.asked = Some((now, recent.map_or(BACKOFF.0, |(_, last)| (last * 2).min(BACKOFF.1))));
+        let recent = self.asked.take().filter(|(time, ..)| now < *time + 2 * BACKOFF.1);
+        let mut backoff = recent.map_or(Backoff::new(BACKOFF.0, BACKOFF.1), |(.., backoff)| backoff);
+        self.asked = Some((now, backoff.next_delay(), backoff));
     }
 }
 

@@ -44,7 +44,7 @@ fn status(agent: AgentStatus) -> api::AgentStatus {
     ),
 )]
 pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
-    let agents = app.observer.engines.agents().into_iter();
+    let agents = app.observer.embedded().agents().into_iter();
     json(StatusCode::OK, &agents.map(status).collect::<Vec<_>>())
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn restart_agent(
     State(app): State<Shared>,
     Path(agent): Path<String>,
 ) -> Result<StatusCode, Failure> {
-    match blocking(move || app.observer.engines.restart(&agent)).await? {
+    match blocking(move || app.observer.embedded().restart(&agent)).await? {
         Ok(()) => Ok(StatusCode::ACCEPTED),
         Err(ControlError::Unknown { agent, known }) => {
             let help = if known.is_empty() {

@@ -126,6 +126,7 @@ routes! {
     get "/api/v1/disruptor/{pipeline}/history" => watch::pipeline_history,
     get "/api/v1/history" => watch::history,
     get "/api/v1/alerts" => watch::alerts,
+    get "/api/v1/overview" => watch::overview,
     get "/health" => health::health,
     get "/metrics" => health::metrics,
     get "/api/v1/version" => health::version,

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{Alert, Code, PipelineHistory, ServerHistory, Span};
+use disruptor_api::{Alert, AlertOverrides, Code, Overview, PipelineHistory, ServerHistory, Span};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -25,8 +25,29 @@ use crate::util::lock;
     ),
 )]
 pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failure> {
-    let alerts = blocking(move || app.observer.alerts()).await?;
-    Ok(json(StatusCode::OK, &alerts))
+    let overview = blocking(move || app.observer.evaluate(&AlertOverrides::default())).await?;
+    Ok(json(StatusCode::OK, &overview.alerts))
+}
+
+/// Show all pipelines with their alerts
+///
+/// It includes the agents and the `disruptor!` pipelines of a program that embeds the server. The parameters
+/// replace the server's limits for this request.
+#[utoipa::path(
+    get,
+    path = "/api/v1/overview",
+    tag = "server",
+    params(AlertOverrides),
+    responses(
+        (status = 200, description = "The pipelines and alerts", body = Overview),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn overview(
+    State(app): State<Shared>,
+    Query(overrides): Query<AlertOverrides>,
+) -> Result<Response, Failure> {
+    Ok(json(StatusCode::OK, &blocking(move || app.observer.evaluate(&overrides)).await?))
 }
 
 /// Which part of a history to return.
@@ -92,7 +113,9 @@ pub(super) async fn pipeline_history(
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, Failure> {
-    find(&app, &pipeline)?;
+    if app.observer.embedded_status(&pipeline).is_none() {
+        find(&app, &pipeline)?;
+    }
     let (span, points) = (query.span.unwrap_or_default(), query.points()?);
     let history = lock(&app.observer.history).pipeline(&pipeline, span, points);
     Ok(json(StatusCode::OK, &history))

@@ -1,11 +1,187 @@
-//! Monitoring: metrics, alerts, health and history.
+//! Monitoring. Every view of the server's health is derived from the same samples and the same alerts.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `source` | the trait for what is observed, and served pipelines as sources |
+//! | `embedded` | agents and `disruptor!` pipelines of the embedding program as sources |
+//! | `outages` | which served pipelines take no events |
+//! | `alerts` | what is wrong; the engine's `health` decides about stages |
+//! | `history`, `disk`, `metrics` | the last day, disk use, and the text for Prometheus |
+//! | `watch` | the thread that keeps all of this current while nobody asks |
 
-pub(crate) mod alerts;
-mod engines;
-pub(crate) mod history;
+mod alerts;
+mod disk;
+mod embedded;
+mod history;
+mod metrics;
 mod outages;
+mod source;
 mod watch;
 
-pub(crate) use engines::Engines;
+use std::sync::{Arc, Mutex};
+use std::time::{Instant, SystemTime};
+
+use disruptor_api::{Alert, AlertOverrides, HealthStatus, Overview, PipelineState, PipelineStatus, build};
+use disruptor_cluster::membership;
+use disruptor_cluster::replication::Role;
+use disruptor_engine::config::ConfigError;
+use disruptor_runtime::Monitor;
+
+use crate::cluster::Cluster;
+use crate::pipelines::Pipelines;
+use crate::util::lock;
+use alerts::{Alerts, Observed};
+use disk::DiskUse;
+pub(crate) use embedded::Embedded;
+use history::History;
+pub(crate) use metrics::HttpMetrics;
+use outages::Detector;
 pub(crate) use outages::{CLUSTER, Outages};
-pub(crate) use watch::{Observer, Watch};
+use source::{Sample, Source};
+pub(crate) use watch::Watch;
+
+/// The file with the history, in the data directory. No pipeline can have this name.
+const HISTORY_FILE: &str = "history.json";
+
+/// Knows how all sources are doing, and how they did.
+pub(crate) struct Observer {
+    pipelines: Arc<Pipelines>,
+    cluster: Option<Arc<Cluster>>,
+    embedded: Mutex<Embedded>,
+    pub(crate) history: Mutex<History>,
+    detector: Detector,
+    /// Held while sources are sampled and judged, so that the rules get their readings in order.
+    alerts: Mutex<Alerts>,
+    /// The result of the last evaluation. Probes and scrapes use it, so that they never wait for a disk.
+    last_alerts: Mutex<Vec<Alert>>,
+    disk: Mutex<DiskUse>,
+}
+
+impl Observer {
+    /// Reads the history that an earlier run has saved.
+    pub(crate) fn open(pipelines: Arc<Pipelines>, cluster: Option<Arc<Cluster>>, embedded: Embedded) -> Self {
+        // Without its history, the server works as well.
+        let history = History::open(&pipelines.directory().join(HISTORY_FILE)).unwrap_or_default();
+        Self {
+            pipelines,
+            cluster,
+            embedded: Mutex::new(embedded),
+            history: Mutex::new(history),
+            detector: Detector::default(),
+            alerts: Mutex::default(),
+            last_alerts: Mutex::default(),
+            disk: Mutex::default(),
+        }
+    }
+
+    /// Returns the served pipelines that take no events.
+    pub(crate) fn outages(&self) -> Outages {
+        self.detector.look(&self.pipelines, self.cluster.as_deref())
+    }
+
+    pub(crate) fn embedded(&self) -> Embedded {
+        lock(&self.embedded).clone()
+    }
+
+    /// Adds a monitor, in place of one with the same name.
+    pub(crate) fn replace_monitor(&self, name: String, monitor: Monitor) -> Result<(), ConfigError> {
+        let mut embedded = lock(&self.embedded);
+        let mut changed = embedded.clone();
+        changed.remove_monitor(&name);
+        changed.add_monitor(name, monitor);
+        changed.check()?;
+        // The old monitor may be the last owner of its ring, whose events run the program's destructors.
+        let old = std::mem::replace(&mut *embedded, changed);
+        drop((embedded, old));
+        Ok(())
+    }
+
+    /// Returns all sources with their unique names, the served pipelines first.
+    fn sources(&self) -> Vec<(String, Arc<dyn Source>)> {
+        let served = self.pipelines.list().into_iter();
+        let mut sources: Vec<(_, Arc<dyn Source>)> =
+            served.map(|hosted| (hosted.pipeline.spec().name.clone(), hosted as _)).collect();
+        sources.extend(self.embedded_sources());
+        sources
+    }
+
+    fn embedded_sources(&self) -> Vec<(String, Arc<dyn Source>)> {
+        let is_served =
+            |name: &str| self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
+        self.embedded().sources(is_served)
+    }
+
+    /// Returns the state of the embedded source with this name.
+    pub(crate) fn embedded_status(&self, name: &str) -> Option<PipelineStatus> {
+        let (_, source) = self.embedded_sources().into_iter().find(|(known, _)| known == name)?;
+        Some(source.sample(name).status)
+    }
+
+    /// Samples the sources whose names pass `is_wanted`, and the pipelines that can't be opened.
+    fn samples(&self, outages: &Outages, is_wanted: impl Fn(&str) -> bool) -> Vec<Sample> {
+        let sources = self.sources().into_iter().filter(|(name, _)| is_wanted(name));
+        let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
+        for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
+            if !samples.iter().any(|sample| sample.status.name == name) {
+                // Without an outage, it is a replica that is closed for a handover.
+                let status = build!(PipelineStatus { name, state: PipelineState::Running });
+                samples.push(Sample { is_closed: true, ..Sample::new(status) });
+            }
+        }
+        for sample in &mut samples {
+            sample.status = outages.apply(std::mem::take(&mut sample.status));
+        }
+        samples
+    }
+
+    /// Samples all sources, and applies the rules. This reads from the disk.
+    pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
+        let mut rules = lock(&self.alerts);
+        let outages = self.outages();
+        let samples = self.samples(&outages, |_| true);
+        let space = disk::space(self.pipelines.directory());
+        let mut observed = Observed { samples, outages, space, ..Observed::default() };
+        for hosted in self.pipelines.list() {
+            let name = hosted.pipeline.spec().name.clone();
+            observed.letters.extend(hosted.settled.open_letters().map(|letters| (name, letters)));
+        }
+        if let Some(cluster) = &self.cluster {
+            observe_cluster(cluster, &mut observed);
+        }
+        let now = SystemTime::now();
+        let mut alerts = rules.update(&observed, Instant::now(), now);
+        lock(&self.last_alerts).clone_from(&alerts);
+        if *overrides != AlertOverrides::default() {
+            alerts = rules.judge(&observed, overrides, now);
+        }
+        let pipelines = observed.samples.into_iter().map(|sample| sample.status).collect();
+        build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines })
+    }
+
+    /// Returns the level of the worst alert at the last evaluation, or of those about one pipeline.
+    pub(crate) fn status(&self, pipeline: Option<&str>) -> HealthStatus {
+        HealthStatus::of(&self.last_alerts(pipeline))
+    }
+
+    fn last_alerts(&self, pipeline: Option<&str>) -> Vec<Alert> {
+        let is_wanted = |alert: &&Alert| pipeline.is_none() || alert.pipeline.as_deref() == pipeline;
+        lock(&self.last_alerts).iter().filter(is_wanted).cloned().collect()
+    }
+}
+
+fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
+    let members = cluster.membership.members();
+    let down = members.iter().filter(|member| member.state == membership::State::Down);
+    observed.down = down.map(|member| (member.name.clone(), member.since)).collect();
+    observed.cluster = cluster.problem().or_else(|| Some(cluster.membership.problem()?.to_string()));
+    observed.warnings = cluster.warnings().into_iter().map(|text| (None, text)).collect();
+    observed.moved_aside = cluster.moved_aside();
+    for (name, status) in cluster.statuses() {
+        if let Some(text) = cluster.details(&name).and_then(|details| details.warning) {
+            observed.warnings.push((Some(name.clone()), text));
+        }
+        if status.role != Role::Leader {
+            observed.standbys.insert(name);
+        }
+    }
+}

@@ -38,7 +38,6 @@ pub use examples::{Difference, ExampleResult};
 use flow::{Flow, JOURNAL};
 pub use kinds::StageKinds;
 pub use released::try_examples;
-pub(crate) use running::Latency;
 use running::Stages;
 
 pub use crate::inlet::Turn;
@@ -310,11 +309,6 @@ impl Pipeline {
             inputs: self.inputs.status(),
             problem: unavailable,
         })
-    }
-
-    /// Returns how long each stage's events have taken since the last call, in the order of the status.
-    pub(crate) fn take_latencies(&self) -> Vec<Option<Latency>> {
-        self.stages.take_latencies(self.supervised())
     }
 
     /// Returns the supervisor's status of each stage, in the order of the [report](Self::report).

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, StageCounts, StageStatus, build};
-use disruptor_engine::supervise::{AgentState, Counts, LatencyHistogram, Progress, Status};
+use disruptor_engine::supervise::{AgentState, Counts, Progress, Status};
 use disruptor_engine::{BoxError, Start, Stopper, Stream};
 
 use super::flow::{JOURNAL, REPLICATE};
@@ -20,13 +20,6 @@ use crate::util::lock;
 
 /// The time between two looks at stages that are stopping.
 const LOOK: Duration = Duration::from_millis(2);
-
-/// How long events took from their publication until a stage had handled them, in seconds.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Latency {
-    pub(crate) p50: f64,
-    pub(crate) p99: f64,
-}
 
 /// All stages of a pipeline.
 #[derive(Debug)]
@@ -45,7 +38,6 @@ struct Stage {
     view: View,
     /// Locked while its thread decides to end, and while it is started again.
     running: Arc<Mutex<Running>>,
-    earlier: Mutex<LatencyHistogram>,
 }
 
 /// The last run of a stage.
@@ -127,7 +119,6 @@ impl Stages {
             }),
             view: plan.view(name, false),
             running: Arc::new(Mutex::new(Running::without_thread(name, None))),
-            earlier: Mutex::default(),
         };
         // The cluster runs this one.
         let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
@@ -193,15 +184,5 @@ impl Stages {
             })
         };
         self.stages.iter().zip(statuses).map(describe).collect()
-    }
-
-    /// Returns how long each stage's events have taken since the last call, in the order of the stages.
-    pub(super) fn take_latencies(&self, statuses: Vec<Status>) -> Vec<Option<Latency>> {
-        let take = |(stage, status): (&Stage, Status)| {
-            let earlier = std::mem::replace(&mut *lock(&stage.earlier), status.histogram.clone());
-            let latency = status.histogram.since(&earlier).summary()?;
-            Some(Latency { p50: latency.p50.as_secs_f64(), p99: latency.p99.as_secs_f64() })
-        };
-        self.stages.iter().zip(statuses).map(take).collect()
     }
 }

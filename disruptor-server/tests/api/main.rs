@@ -6,5 +6,6 @@ mod client;
 mod agents;
 mod codes;
 mod http;
+mod observe;
 mod page;
 mod runtime;

@@ -89,13 +89,13 @@ describe("dashboard", { concurrency: 4 }, () => {
     withTarget(async (tab, server, target) => {
       target.status = 503;
       await server.publish("orders", { quantity: 1 }, { quantity: 2 });
-      const alert = await tab.see("#alerts li", "notify can't go on at event 0: the target answered 503");
+      const alert = await tab.see("#alerts li", "notify can't get past event 0: the target answered 503");
       assert.match(alert, /since \d\d:\d\d \(\d+ s\)See whether http:\S+ works/);
-      await tab.see("#pipelines tr", "notify doesn't go on");
+      await tab.see("#pipelines tr", "notify makes no progress");
       assert.match(await tab.page.title(), /^\(\d\) /);
       await tab.click("#alerts a", "Show event 0");
-      await tab.see("#alerts li", "notify can't go on");
-      await tab.see("#graph .warning", "doesn't go on");
+      await tab.see("#alerts li", "notify can't get past");
+      await tab.see("#graph .warning", "no progress");
       await tab.see("#events", '{"quantity":1}');
       assert.equal(await tab.page.$eval("select#charts-stage", (select) => select.value), "notify");
 

@@ -12,6 +12,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
 use super::figures::{Figures, Sampler};
+use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::Target;
@@ -24,7 +25,7 @@ const FIELDS: &[&str] =
 
 /// Watch throughput, backlog and latency of every stage
 ///
-/// What needs attention is marked with `!`, and explained at the bottom.
+/// What has an alert is marked with `!`, and explained at the bottom.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor top
@@ -36,6 +37,8 @@ pub(crate) struct Top {
     /// Print the figures once, and end; so does an output that isn't a terminal
     #[arg(long)]
     once: bool,
+    #[command(flatten)]
+    limits: Limits,
 }
 
 type Look = Result<Figures, Failure>;
@@ -48,10 +51,10 @@ impl Top {
         let every = Duration::from_secs_f64(self.every);
         let client = client::connect(shared)?;
         let mut sampler = Sampler::default();
-        sampler.add(client.pipelines()?);
+        sampler.add(self.limits.ask(&client)?);
         if self.once || shared.output.is_data() || !io::stdout().is_terminal() {
             thread::sleep(every);
-            let figures = sampler.add(client.pipelines()?);
+            let figures = sampler.add(self.limits.ask(&client)?);
             return show(shared.output, &figures.to_json(), FIELDS);
         }
         // A thread of its own asks the server, so that keys work while it doesn't answer.
@@ -59,7 +62,8 @@ impl Top {
         thread::spawn(move || {
             loop {
                 thread::sleep(every);
-                let look = client.pipelines().map(|statuses| sampler.add(statuses)).map_err(Failure::from);
+                let look =
+                    self.limits.ask(&client).map(|overview| sampler.add(overview)).map_err(Failure::from);
                 if sender.send(look).is_err() {
                     return;
                 }

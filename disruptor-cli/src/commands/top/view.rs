@@ -7,7 +7,7 @@ use ratatui::text::{Line as Text, Span};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
 use super::Look;
-use crate::commands::figures::{Figures, Line, Pipeline};
+use crate::commands::figures::{Figures, Line, Pipeline, Trouble};
 use crate::output::{duration, short};
 
 /// The order of the pipelines. Stages keep that of the flow.
@@ -77,12 +77,14 @@ impl View {
 
     fn arrange(&mut self) {
         let Some(figures) = &mut self.figures else { return };
-        let needs_attention =
-            |it: &Pipeline| it.line.problem.is_some() || it.stages.iter().any(|it| it.problem.is_some());
+        let attention = |it: &Pipeline| {
+            let problems = it.stages.iter().chain([&it.line]).filter_map(|line| line.problem.as_ref());
+            std::cmp::Reverse(problems.map(|problem| problem.is_critical).max())
+        };
         let most = |value: f64| std::cmp::Reverse((value * 1e6) as u64);
         figures.pipelines.sort_by(|one, other| one.line.name.cmp(&other.line.name));
         match ORDERS[self.order].0 {
-            Order::Attention => figures.pipelines.sort_by_key(|it| !needs_attention(it)),
+            Order::Attention => figures.pipelines.sort_by_key(attention),
             Order::Name => {}
             Order::Rate => figures.pipelines.sort_by_key(|it| most(it.line.rate)),
             Order::Backlog => figures.pipelines.sort_by_key(|it| most(it.line.backlog as f64)),
@@ -113,16 +115,15 @@ impl View {
         frame.render_stateful_widget(table, body, &mut self.table);
         frame.render_widget(self.note().wrap(Wrap { trim: true }), note);
         let order = ORDERS[self.order].1;
-        let pause = if self.is_paused { "go on" } else { "pause" };
+        let pause = if self.is_paused { "resume" } else { "pause" };
         let text = format!(" q end   ↑↓ select   s sort (now by {order})   p {pause}");
         frame.render_widget(Paragraph::new(text).style(Modifier::REVERSED), keys);
     }
 
     fn head(&self) -> Paragraph<'_> {
-        let (mut rate, mut count) = (0.0, 0);
-        for pipeline in self.figures.iter().flat_map(|figures| &figures.pipelines) {
-            (rate, count) = (rate + pipeline.line.rate, count + 1);
-        }
+        let pipelines = self.figures.iter().flat_map(|figures| &figures.pipelines);
+        let rate = pipelines.fold(0.0, |sum, pipeline| sum + pipeline.line.rate);
+        let count = self.figures.as_ref().map_or(0, Figures::count);
         let text = format!("{}   {} pipelines   {} events/s", self.url, count, short(rate));
         let state = if self.is_paused { "   paused" } else { "" };
         Paragraph::new(Text::from(vec![Span::raw(text), Span::raw(state)])).style(Modifier::BOLD)
@@ -143,7 +144,7 @@ impl View {
                 right(short(line.failed as f64)),
             ]);
             let style = if is_stage { Style::new() } else { Style::new().add_modifier(Modifier::BOLD) };
-            row.style(if line.problem.is_some() { style.fg(Color::Yellow) } else { style })
+            row.style(line.problem.as_ref().map_or(style, |problem| style.fg(color(problem))))
         });
         let widths = [
             Constraint::Min(20),
@@ -161,19 +162,22 @@ impl View {
             .row_highlight_style(Modifier::REVERSED)
     }
 
-    /// Explains the selected line, or the first that needs attention.
+    /// Explains the selected line, or the one with the worst alert.
     fn note(&self) -> Paragraph<'_> {
-        let warning = Style::new().fg(Color::Yellow);
         if let Some(error) = &self.error {
-            return Paragraph::new(format!("! {error}; trying again")).style(warning);
+            return Paragraph::new(format!("! {error}; trying again")).style(Color::Yellow);
         }
         let selected = self.table.selected().and_then(|at| self.lines().nth(at));
-        let shown = selected.or_else(|| self.lines().find(|(_, line, _)| line.problem.is_some()));
+        let problems = self.lines().filter(|(_, line, _)| line.problem.is_some());
+        let is_critical = |line: &Line| line.problem.as_ref().is_some_and(|problem| problem.is_critical);
+        let shown = selected.or_else(|| problems.min_by_key(|(_, line, _)| !is_critical(line)));
         match shown {
             Some((pipeline, line, is_stage)) => {
                 let name = if is_stage { format!("{pipeline}/{}", line.name) } else { pipeline.to_owned() };
                 match &line.problem {
-                    Some(problem) => Paragraph::new(format!("! {name}: {}", problem.text)).style(warning),
+                    Some(problem) => {
+                        Paragraph::new(format!("! {name}: {}", problem.text)).style(color(problem))
+                    }
                     None => Paragraph::new(format!("{name}: all is well")),
                 }
             }
@@ -186,14 +190,17 @@ impl View {
     }
 }
 
+fn color(problem: &Trouble) -> Color {
+    if problem.is_critical { Color::Red } else { Color::Yellow }
+}
+
 #[cfg(test)]
 mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
     use super::*;
-    use crate::commands::figures::tests::statuses;
-    use crate::commands::figures::{Sampler, Trouble};
+    use crate::commands::figures::tests::slow_figures;
 
     fn screen(view: &mut View, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("a terminal");
@@ -202,16 +209,12 @@ mod tests {
     }
 
     fn figures() -> Figures {
-        let mut sampler = Sampler::default();
-        sampler.add(statuses(1));
-        let mut figures = sampler.add(statuses(2));
+        let mut figures = slow_figures();
         // Rates depend on the clock.
         for pipeline in &mut figures.pipelines {
             pipeline.line.rate = 10_000.0;
             pipeline.stages.iter_mut().for_each(|stage| stage.rate = 100.0);
         }
-        figures.pipelines[1].stages[1].problem =
-            Some(Trouble { kind: "slow", text: "it is slow".to_owned() });
         figures
     }
 
@@ -234,7 +237,7 @@ mod tests {
             ],
             "{screen}"
         );
-        assert_eq!(lines[20], "! orders/notify: it is slow");
+        assert_eq!(lines[20], "! orders/notify: notify is slow\\u{1b}[2J. Scale it.");
         assert!(lines[23].contains("q end"), "{screen}");
     }
 

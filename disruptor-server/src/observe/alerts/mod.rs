@@ -1,182 +1,224 @@
 //! Finds what is wrong, since when, and what to do about it.
 
 mod rules;
+mod stages;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::Mutex;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_api::{Alert, AlertKind, AlertLevel, PipelineState, PipelineStatus, build};
+use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, build};
+use disruptor_engine::AlertLimits;
+use disruptor_engine::health::Tracker;
 
+use super::disk::Space;
+use super::outages::{CLUSTER, Outages};
+use super::source::Sample;
 use crate::letters::OpenLetters;
-use crate::observe::history::Trend;
-use crate::observe::outages::{CLUSTER, Outages};
-use crate::util::lock;
-use rules::{Finding, Situation};
+use rules::Finding;
+use stages::Stage;
 
-/// The room on a disk, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Space {
-    pub(crate) free: u64,
-    pub(crate) size: u64,
-}
+/// How long skipped events are reported: longer than the interval of a usual monitoring check.
+const LOSS_WINDOW: Duration = Duration::from_secs(600);
 
 /// What the server knows at a moment.
 #[derive(Debug, Default)]
-pub(crate) struct Observed {
-    pub(crate) pipelines: Vec<PipelineStatus>,
-    pub(crate) outages: Outages,
-    pub(crate) letters: BTreeMap<String, OpenLetters>,
-    pub(crate) space: Option<Space>,
-    /// By pipeline and stage, for those that events wait for.
-    pub(crate) trends: HashMap<(String, String), Trend>,
-    /// By pipeline and stage: where it sends events.
-    pub(crate) targets: HashMap<(String, String), String>,
+pub(super) struct Observed {
+    pub(super) samples: Vec<Sample>,
+    pub(super) outages: Outages,
+    pub(super) letters: BTreeMap<String, OpenLetters>,
+    pub(super) space: Option<Space>,
+    /// The pipelines that another server leads. Their stages run there, and have their alerts there.
+    pub(super) standbys: BTreeSet<String>,
     /// What is wrong although events are taken, with the pipeline unless it is about the cluster.
-    pub(crate) warnings: Vec<(Option<String>, String)>,
+    pub(super) warnings: Vec<(Option<String>, String)>,
     /// The replicas that were moved aside, with their pipelines.
-    pub(crate) moved_aside: Vec<(String, PathBuf)>,
+    pub(super) moved_aside: Vec<(String, PathBuf)>,
     /// The servers of the cluster that are down, and since when.
-    pub(crate) down: Vec<(String, SystemTime)>,
+    pub(super) down: Vec<(String, SystemTime)>,
     /// Why this server can't reach a part of the cluster.
-    pub(crate) cluster: Option<String>,
+    pub(super) cluster: Option<String>,
 }
 
-/// What an alert is about.
-type Subject = (AlertKind, Option<String>, Option<String>);
+/// What tells an alert from all others: its kind, pipeline, stage and key.
+type Identity = (AlertKind, Option<String>, Option<String>, Option<String>);
 
 /// Remembers since when things are as they are.
 #[derive(Debug, Default)]
-pub(crate) struct Alerts {
-    seen: Mutex<Seen>,
+pub(super) struct Alerts {
+    first_seen: HashMap<Identity, SystemTime>,
+    /// By pipeline and stage, for the stages that should be working here.
+    trackers: HashMap<(String, String), Tracker>,
+    /// By kind, pipeline, and input or stage.
+    losses: HashMap<(AlertKind, String, String), Losses>,
 }
 
-#[derive(Debug, Default)]
-struct Seen {
-    since: HashMap<(Subject, Option<String>), SystemTime>,
-    /// The position of each stage, and since when events wait for it there.
-    positions: HashMap<(String, String), (u64, SystemTime)>,
+/// A counter of events that were passed over, and that nobody can settle as dead letters are.
+#[derive(Clone, Copy, Debug, Default)]
+struct Losses {
+    total: u64,
+    /// The part of them that the present alert is about.
+    recent: u64,
+    last: Option<Instant>,
+}
+
+impl Losses {
+    fn update(self, total: u64, now: Instant) -> Self {
+        // A counter that falls has started again.
+        let added = total.checked_sub(self.total).unwrap_or(total);
+        let is_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
+        let recent = added + if is_recent { self.recent } else { 0 };
+        Self { total, recent, last: if added > 0 { Some(now) } else { self.last } }
+    }
 }
 
 impl Alerts {
-    /// Returns what is wrong, the worst first.
-    pub(crate) fn find(&self, observed: &Observed, now: SystemTime) -> Vec<Alert> {
-        let mut seen = lock(&self.seen);
-        let positions = std::mem::take(&mut seen.positions);
-        let mut found: Vec<(Subject, Finding)> = Vec::new();
-        if let Some(finding) = observed.space.and_then(rules::disk) {
-            found.push(((AlertKind::Disk, None, None), finding));
-        }
-        if let Some(finding) = rules::servers(&observed.down) {
-            found.push(((AlertKind::ServerDown, None, None), finding));
-        }
-        if let Some(reason) = observed.cluster.as_ref().filter(|_| !observed.outages.0.contains_key(CLUSTER))
-        {
-            let help = "See whether NATS and the network between the servers work.";
-            let text = format!("A part of the cluster can't be reached: {reason}");
-            found.push(((AlertKind::Cluster, None, None), Finding::new(AlertLevel::Warning, text, help)));
-        }
-        for (name, outage) in &observed.outages.0 {
-            let (kind, finding) = rules::outage(outage);
-            let subject = match name.as_str() {
-                CLUSTER => (AlertKind::Cluster, None, None),
-                _ => (kind, Some(name.clone()), None),
+    /// Takes a new observation, and returns what is wrong, the worst first.
+    pub(super) fn update(&mut self, observed: &Observed, instant: Instant, now: SystemTime) -> Vec<Alert> {
+        let (mut trackers, losses) = (std::mem::take(&mut self.trackers), std::mem::take(&mut self.losses));
+        for sample @ Sample { status, .. } in &observed.samples {
+            let mut count = |kind, name: &str, total, before| {
+                let key = (kind, status.name.clone(), name.to_owned());
+                let known =
+                    losses.get(&key).copied().unwrap_or(Losses { total: before, ..Losses::default() });
+                self.losses.insert(key, known.update(total, instant));
             };
-            found.push((subject, finding));
-        }
-        for (name, text) in &observed.warnings {
-            let kind = if name.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
-            found.push(((kind, name.clone(), None), rules::warning(text)));
-        }
-        for (name, path) in &observed.moved_aside {
-            found.push(((AlertKind::Replication, Some(name.clone()), None), rules::moved_aside(path)));
-        }
-        for status in &observed.pipelines {
-            let name = &status.name;
-            if status.state == PipelineState::Stopped {
-                found.push(((AlertKind::Stopped, Some(name.clone()), None), rules::stopped(name)));
-            }
-            for input in &status.inputs {
-                if let Some(finding) = rules::input(input) {
-                    found.push(((AlertKind::Input, Some(name.clone()), Some(input.name.clone())), finding));
+            status.inputs.iter().for_each(|input| count(AlertKind::Input, &input.name, input.skipped, 0));
+            for stage in &status.stages {
+                // This counter survives restarts, so what it has at first is old.
+                count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
+                if !status.source.is_served() {
+                    count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
                 }
             }
-            for stage in status.stages.iter().filter(|_| status.state != PipelineState::Stopped) {
-                let key = (name.clone(), stage.name.clone());
-                let known = positions.get(&key).filter(|known| known.0 == stage.position);
-                let (_, moved) = *known.unwrap_or(&(stage.position, now));
-                let still = now.duration_since(moved).unwrap_or_default();
-                let trend = observed.trends.get(&key).copied();
-                let target = observed.targets.get(&key).map_or("its target", String::as_str);
-                if stage.waiting > 0 {
-                    seen.positions.insert(key, (stage.position, moved));
-                }
-                let situation = Situation { stage, target, still, trend, now };
-                if let Some((kind, finding)) = situation.judge() {
-                    found.push(((kind, Some(name.clone()), Some(stage.name.clone())), finding));
-                }
+            if status.state == PipelineState::Stopped || observed.standbys.contains(&status.name) {
+                continue;
+            }
+            for (stage, details) in sample.stages() {
+                let key = (status.name.clone(), stage.name.clone());
+                let mut tracker =
+                    trackers.remove(&key).unwrap_or_else(|| Tracker::new(details.reading, instant));
+                tracker.record(details.reading, instant);
+                self.trackers.insert(key, tracker);
             }
         }
-        for (name, letters) in observed.letters.iter().filter(|(_, letters)| letters.count > 0) {
-            found.push(((AlertKind::DeadLetters, Some(name.clone()), None), rules::dead(letters)));
+        let found = self.find(observed, &AlertOverrides::default(), now);
+        let first_seen = |it: &Finding| (it.identity(), self.since(it, now));
+        self.first_seen = found.iter().map(first_seen).collect();
+        self.to_alerts(found, now)
+    }
+
+    /// Judges the last observation with a caller's limits. No other caller notices.
+    pub(super) fn judge(
+        &self,
+        observed: &Observed,
+        overrides: &AlertOverrides,
+        now: SystemTime,
+    ) -> Vec<Alert> {
+        self.to_alerts(self.find(observed, overrides, now), now)
+    }
+
+    fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
+        let mut found = Vec::new();
+        found.extend(observed.space.and_then(rules::disk));
+        found.extend(rules::servers(&observed.down));
+        if !observed.outages.0.contains_key(CLUSTER) {
+            found.extend(observed.cluster.as_deref().map(rules::cluster));
         }
-        seen.since
-            .retain(|(subject, key), _| found.iter().any(|(known, it)| known == subject && it.key == *key));
-        let mut alerts: Vec<_> = found
-            .into_iter()
-            .map(|(subject, finding)| {
-                let first = *seen.since.entry((subject.clone(), finding.key.clone())).or_insert(now);
-                let since = finding.since.unwrap_or(first);
-                let (kind, pipeline, stage) = subject;
-                let Finding { level, text, help, event, events, .. } = finding;
-                let since = humantime::format_rfc3339_seconds(since).to_string();
-                build!(Alert { level, kind, pipeline, stage, event, events, text, help, since })
-            })
-            .collect();
+        found.extend(observed.outages.0.iter().map(|(name, outage)| rules::outage(name, outage)));
+        found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
+        found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
+        found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
+        for sample @ Sample { status, .. } in &observed.samples {
+            let limits = with_overrides(sample.limits, overrides);
+            let mut own = Vec::from_iter(rules::state(status));
+            let lost = |kind, name: &str| {
+                self.losses.get(&(kind, status.name.clone(), name.to_owned())).map_or(0, |it| it.recent)
+            };
+            own.extend(
+                status.inputs.iter().filter_map(|it| rules::input(it, lost(AlertKind::Input, &it.name))),
+            );
+            for (stage, details) in sample.stages() {
+                own.extend(rules::expired(&stage.name, lost(AlertKind::Expired, &stage.name)));
+                if let Some(tracker) = self.trackers.get(&(status.name.clone(), stage.name.clone())) {
+                    let dead = lost(AlertKind::DeadLetters, &stage.name);
+                    let stage = Stage { source: status.source, status: stage, details, tracker, dead };
+                    own.extend(stage.judge(&limits, now));
+                }
+            }
+            found.extend(own.into_iter().map(|finding| finding.of(&status.name)));
+        }
+        found
+    }
+
+    fn since(&self, finding: &Finding, now: SystemTime) -> SystemTime {
+        finding.since.or_else(|| self.first_seen.get(&finding.identity()).copied()).unwrap_or(now)
+    }
+
+    fn to_alerts(&self, found: Vec<Finding>, now: SystemTime) -> Vec<Alert> {
+        let alert = |finding: Finding| {
+            let since = humantime::format_rfc3339_seconds(self.since(&finding, now)).to_string();
+            build!(Alert { since, ..finding.alert })
+        };
+        let mut alerts: Vec<_> = found.into_iter().map(alert).collect();
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         alerts
     }
 }
 
+fn with_overrides(mut limits: AlertLimits, overrides: &AlertOverrides) -> AlertLimits {
+    let duration = |seconds: f64| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
+    if let Some(seconds) = overrides.stuck {
+        limits = limits.critical_after(duration(seconds));
+    }
+    if let Some(events) = overrides.backlog {
+        limits = limits.lag(events);
+    }
+    if let Some(seconds) = overrides.latency {
+        limits = limits.latency(duration(seconds));
+    }
+    limits
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
+    use std::time::UNIX_EPOCH;
+
+    use disruptor_api::{AlertLevel, InputStatus, PipelineStatus, StageStatus};
+    use disruptor_engine::health::Reading;
 
     use super::*;
     use crate::observe::outages::{Cause, Outage};
-    use disruptor_api::StageStatus;
+    use crate::observe::source::StageSample;
 
-    fn stage(position: u64, waiting: u64) -> StageStatus {
-        build!(StageStatus {
-            name: "notify".to_owned(),
-            kind: "http".to_owned(),
-            position,
-            lag: waiting,
-            waiting,
-            handled: position,
-            withheld: 0,
-            failed: 0,
-            last_error: None,
-            latency: None,
-            busy_for: None,
-        })
-    }
+    /// Alerts with clocks that the test sets.
+    struct Rig(Alerts, Instant);
 
-    fn observed(stage: StageStatus) -> Observed {
-        let pipeline = build!(PipelineStatus {
-            name: "orders".to_owned(),
-            state: PipelineState::Running,
-            events: 100,
-            stages: vec![stage],
-            inputs: Vec::new(),
-            problem: None,
-        });
-        Observed { pipelines: vec![pipeline], ..Observed::default() }
+    impl Rig {
+        fn new() -> Self {
+            Self(Alerts::default(), Instant::now())
+        }
+
+        fn update(&mut self, observed: &Observed, seconds: u64) -> Vec<Alert> {
+            self.0.update(observed, self.1 + Duration::from_secs(seconds), at(seconds))
+        }
     }
 
     fn at(seconds: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(1_800_000_000 + seconds)
+    }
+
+    fn reading(position: u64, waiting: u64) -> Reading {
+        Reading { position, lag: waiting, waiting, ..Reading::default() }
+    }
+
+    fn observed(reading: Reading) -> Observed {
+        let Reading { position, lag, waiting, .. } = reading;
+        let (name, kind, last_error) = ("notify".into(), "http".into(), Some("refused".into()));
+        let stages = vec![build!(StageStatus { name, kind, position, lag, waiting, last_error })];
+        let mut sample = Sample::new(build!(PipelineStatus { name: "orders".into(), stages }));
+        sample.stages.push(StageSample { reading, ..StageSample::default() });
+        Observed { samples: vec![sample], ..Observed::default() }
     }
 
     /// Returns the only alert's kind, level and beginning.
@@ -187,54 +229,83 @@ mod tests {
 
     #[test]
     fn a_stage_that_does_not_move_is_reported_until_it_does() {
-        let alerts = Alerts::default();
-        let stopped =
-            observed(build!(StageStatus { last_error: Some("refused".to_owned()), ..stage(41, 3) }));
-        assert_eq!(alerts.find(&stopped, at(0)), []);
-        assert_eq!(alerts.find(&stopped, at(9)), []);
-        let (warning, critical) = (alerts.find(&stopped, at(10)), alerts.find(&stopped, at(60)));
+        let (mut rig, stalled) = (Rig::new(), observed(reading(41, 3)));
+        assert_eq!(rig.update(&stalled, 0), []);
+        assert_eq!(rig.update(&stalled, 9), []);
+        let (warning, critical) = (rig.update(&stalled, 10), rig.update(&stalled, 60));
         let since = "2027-01-15T08:00:00Z";
         assert_eq!(only(&warning), (AlertKind::NoProgress, AlertLevel::Warning, since));
         assert_eq!(only(&critical), (AlertKind::NoProgress, AlertLevel::Critical, since));
-        assert_eq!(critical[0].text, "notify can't go on at event 41: refused");
-        assert_eq!(alerts.find(&observed(stage(42, 2)), at(70)), []);
-        // Nothing waits, so that it needn't move.
-        assert_eq!(alerts.find(&observed(stage(44, 0)), at(80)), []);
-        assert_eq!(alerts.find(&observed(stage(44, 0)), at(200)), []);
-        assert_eq!(alerts.find(&observed(stage(44, 1)), at(300)), []);
+        assert_eq!(critical[0].text, "notify can't get past event 41: refused");
+        assert_eq!(rig.update(&observed(reading(44, 0)), 80), []);
     }
 
     #[test]
-    fn a_stage_that_is_busy_with_one_event_is_stuck_since_it_began() {
-        let busy = build!(StageStatus { busy_for: Some(70.0), ..stage(41, 3) });
-        let alerts = Alerts::default().find(&observed(busy), at(100));
+    fn overrides_change_the_level_for_their_caller_and_never_hide_a_stall() {
+        let (mut rig, stalled) = (Rig::new(), observed(reading(41, 3)));
+        let stuck = |seconds| build!(AlertOverrides { stuck: Some(seconds) });
+        rig.update(&stalled, 0);
+        assert_eq!(rig.update(&stalled, 4), []);
+        assert_eq!(only(&rig.0.judge(&stalled, &stuck(3.0), at(4))).1, AlertLevel::Critical);
+        assert_eq!(rig.update(&stalled, 5), []);
+        assert_eq!(only(&rig.update(&stalled, 100)).1, AlertLevel::Critical);
+        assert_eq!(only(&rig.0.judge(&stalled, &stuck(f64::INFINITY), at(100))).1, AlertLevel::Warning);
+    }
+
+    #[test]
+    fn a_stage_that_is_busy_with_one_event_is_stuck_since_it_began_but_not_on_a_standby() {
+        let mut busy = observed(Reading { busy_for: Some(Duration::from_secs(70)), ..reading(41, 3) });
+        let alerts = Rig::new().update(&busy, 100);
         assert_eq!(only(&alerts), (AlertKind::Stuck, AlertLevel::Critical, "2027-01-15T08:00:30Z"));
         assert_eq!(alerts[0].event, Some(41));
+        busy.standbys.insert("orders".to_owned());
+        assert_eq!(Rig::new().update(&busy, 100), []);
     }
 
     #[test]
-    fn a_backlog_is_reported_with_its_course() {
-        let (alerts, key) = (Alerts::default(), ("orders".to_owned(), "notify".to_owned()));
-        let mut slow = observed(stage(41, 6_000));
-        let trend = Trend { speed: 100.0, before: 3_000.0, since: at(0) };
-        slow.trends.insert(key.clone(), trend);
-        let found = alerts.find(&slow, at(60));
-        assert_eq!(only(&found), (AlertKind::Backlog, AlertLevel::Warning, "2027-01-15T08:00:00Z"));
-        assert_eq!(found[0].text, "6000 events wait for notify, and 100 more each second");
-        slow.trends.insert(key.clone(), Trend { before: 9_000.0, ..trend });
-        assert_eq!(alerts.find(&slow, at(61))[0].text, "6000 events wait for notify, which takes about 60 s");
-        slow.trends.insert(key, Trend { speed: 1_000.0, ..trend });
-        assert_eq!(alerts.find(&slow, at(62)), []);
+    fn a_backlog_is_reported_with_its_trend() {
+        let mut rig = Rig::new();
+        let mut text = |seconds, waiting| {
+            let alerts = rig.update(&observed(reading(100 * seconds, waiting)), seconds);
+            alerts.first().map(|alert| alert.text.clone()).unwrap_or_default()
+        };
+        assert_eq!(text(0, 3_000), "");
+        assert_eq!(text(30, 6_000), "6000 events wait for notify, and 100 more each second");
+        assert_eq!(text(60, 5_000), "5000 events wait for notify, which takes about 50 s");
+        assert_eq!(text(90, 900), "");
+    }
+
+    #[test]
+    fn skipped_input_is_reported_for_ten_minutes() {
+        let mut rig = Rig::new();
+        let mut events = |seconds, skipped| {
+            let mut observed = observed(reading(0, 0));
+            observed.samples[0].status.inputs.push(build!(InputStatus { state: "running".into(), skipped }));
+            rig.update(&observed, seconds).first().and_then(|alert| alert.events)
+        };
+        let found =
+            [events(0, 0), events(1, 2), events(2, 3), events(601, 3), events(602, 3), events(700, 4)];
+        assert_eq!(found, [None, Some(2), Some(3), Some(3), None, Some(1)]);
+    }
+
+    #[test]
+    fn events_that_expire_are_reported_but_not_those_of_an_earlier_run() {
+        let (mut rig, mut observed) = (Rig::new(), observed(reading(100, 0)));
+        observed.samples[0].status.stages[0].counts.expired = 40;
+        assert_eq!(rig.update(&observed, 0), []);
+        observed.samples[0].status.stages[0].counts.expired = 47;
+        let alerts = rig.update(&observed, 1);
+        assert_eq!((only(&alerts).0, alerts[0].events), (AlertKind::Expired, Some(7)));
     }
 
     #[test]
     fn each_replica_that_was_moved_aside_and_each_warning_has_an_alert_of_its_own() {
-        let (alerts, mut observed) = (Alerts::default(), Observed::default());
+        let (mut rig, mut observed) = (Rig::new(), Observed::default());
         observed.moved_aside.push(("orders".to_owned(), "aside/1".into()));
-        alerts.find(&observed, at(0));
+        rig.update(&observed, 0);
         observed.moved_aside.push(("orders".to_owned(), "aside/2".into()));
         observed.warnings = vec![(None, "one NATS replica".to_owned())];
-        let found = alerts.find(&observed, at(5));
+        let found = rig.update(&observed, 5);
         let [first, second, warning] = &found[..] else { panic!("{found:?}") };
         assert!(first.text.contains("aside/1") && second.text.contains("aside/2"), "{found:?}");
         assert_eq!((&*first.since, &*second.since), ("2027-01-15T08:00:00Z", "2027-01-15T08:00:05Z"));
@@ -243,14 +314,14 @@ mod tests {
 
     #[test]
     fn what_takes_no_events_comes_before_what_only_needs_a_look() {
-        let mut observed = observed(stage(0, 0));
-        observed.pipelines[0].state = PipelineState::Stopped;
+        let mut observed = observed(reading(0, 0));
+        observed.samples[0].status.state = PipelineState::Stopped;
         let outage = Outage { cause: Cause::Unopened, reason: "no such disk".to_owned() };
         observed.outages.0.insert("trades".to_owned(), outage);
         let letters = OpenLetters { count: 2, since: at(0), last: ("notify".to_owned(), "no".to_owned()) };
         observed.letters.insert("orders".to_owned(), letters);
         observed.down = vec![("b".to_owned(), at(5)), ("c".to_owned(), at(0))];
-        let alerts = Alerts::default().find(&observed, at(9));
+        let alerts = Rig::new().update(&observed, 9);
         let kinds: Vec<_> = alerts.iter().map(|alert| alert.kind).collect();
         let last = [AlertKind::Stopped, AlertKind::ServerDown, AlertKind::DeadLetters];
         assert_eq!((kinds[0], &kinds[1..]), (AlertKind::Unavailable, &last[..]));

@@ -1,54 +1,64 @@
-//! The rules by which something is wrong.
+//! The alerts about the server, its cluster, and whole pipelines.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use disruptor_api::{AlertKind, AlertLevel, InputState, InputStatus, StageStatus};
+use disruptor_api::AlertLevel::{Critical, Warning};
+use disruptor_api::{
+    Alert, AlertKind, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, build,
+};
 
-use super::{OpenLetters, Space};
-use crate::observe::history::Trend;
-use crate::observe::outages::{Cause, Outage};
+use super::Identity;
+use crate::letters::OpenLetters;
+use crate::observe::disk::Space;
+use crate::observe::outages::{CLUSTER, Cause, Outage};
 
-/// A stage that handles one event for this long is reported.
-const BUSY: Duration = Duration::from_secs(10);
-/// After this time, a stage that doesn't get on doesn't work.
-const STUCK: Duration = Duration::from_secs(60);
-/// A backlog that a stage needs longer for than this, in seconds, is reported.
-const LATE: f64 = 10.0;
-/// A backlog for a shorter time isn't reported: many events may have come at once.
-const LASTING: Duration = Duration::from_secs(30);
-
-/// What a rule has found.
+/// What a rule has found: an alert that lacks its time.
 pub(super) struct Finding {
-    pub(super) level: AlertLevel,
-    pub(super) text: String,
-    pub(super) help: String,
-    pub(super) event: Option<u64>,
-    pub(super) events: Option<u64>,
+    pub(super) alert: Alert,
     /// Since when, if the rule knows better than by having seen it first.
     pub(super) since: Option<SystemTime>,
     /// Tells findings about the same subject apart.
-    pub(super) key: Option<String>,
+    key: Option<String>,
 }
 
 impl Finding {
-    pub(super) fn new(level: AlertLevel, text: String, help: impl Into<String>) -> Self {
-        Self { level, text, help: help.into(), event: None, events: None, since: None, key: None }
+    pub(super) fn new(level: AlertLevel, kind: AlertKind, text: String, help: impl Into<String>) -> Self {
+        Self { alert: build!(Alert { level, kind, text, help: help.into() }), since: None, key: None }
+    }
+
+    pub(super) fn of(mut self, pipeline: &str) -> Self {
+        self.alert.pipeline = Some(pipeline.to_owned());
+        self
+    }
+
+    pub(super) fn in_stage(mut self, stage: &str) -> Self {
+        self.alert.stage = Some(stage.to_owned());
+        self
+    }
+
+    pub(super) fn with_events(mut self, events: u64) -> Self {
+        self.alert.events = Some(events);
+        self
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        (self.alert.kind, self.alert.pipeline.clone(), self.alert.stage.clone(), self.key.clone())
     }
 }
 
 /// The disk is nearly full if less than a twentieth is free, but 10 GiB are always enough.
 pub(super) fn disk(space: Space) -> Option<Finding> {
     let enough = (space.size / 20).min(10 << 30);
-    let level = if space.free < enough / 10 { AlertLevel::Critical } else { AlertLevel::Warning };
+    let level = if space.free < enough / 10 { Critical } else { Warning };
     let free = space.free as f64 / f64::from(1 << 30);
     let text = format!("Only {free:.1} GiB are free on the disk of the server's data");
-    let help = "Make room, or set retention for large pipelines. Without room, the server takes no events \
-                until there is some again.";
-    (space.free < enough).then(|| Finding::new(level, text, help))
+    let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
+                takes no events.";
+    (space.free < enough).then(|| Finding::new(level, AlertKind::Disk, text, help))
 }
 
-pub(super) fn outage(Outage { cause, reason }: &Outage) -> (AlertKind, Finding) {
+pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Finding {
     let (kind, text, help) = match cause {
         Cause::Unopened => (
             AlertKind::Unavailable,
@@ -58,26 +68,56 @@ pub(super) fn outage(Outage { cause, reason }: &Outage) -> (AlertKind, Finding) 
         Cause::Journal => (
             AlertKind::Unavailable,
             "It takes no events",
-            "See whether the disk is full or broken. The pipeline goes on by itself when it works.",
+            "Check whether the disk is full or broken. The pipeline resumes by itself when it works.",
         ),
         Cause::Replication => (
-            AlertKind::Replication,
+            if name == CLUSTER { AlertKind::Cluster } else { AlertKind::Replication },
             "Replication doesn't work on this server",
-            "See whether NATS and the other servers run. It resumes by itself when the cause is gone.",
+            "Check that NATS and the other servers run. It resumes by itself when the cause is gone.",
         ),
     };
-    (kind, Finding::new(AlertLevel::Critical, format!("{text}: {reason}"), help))
+    let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
+    if name == CLUSTER { finding } else { finding.of(name) }
 }
 
-pub(super) fn stopped(pipeline: &str) -> Finding {
-    let help = format!("Start them when you are ready: disruptor pipeline start {pipeline}");
-    let text = "Its stages were stopped. It still takes events, and they wait".to_owned();
-    Finding::new(AlertLevel::Warning, text, help)
+/// Reports a source that is stopped, and an embedded one that takes no events. Served ones have outages.
+pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
+    let (level, kind, text, help) = match (status.state, status.source.is_served()) {
+        (PipelineState::Stopped, true) => (
+            Warning,
+            AlertKind::Stopped,
+            "Its stages were stopped. It still takes events, and they wait".to_owned(),
+            format!("Start them when you are ready: disruptor pipeline start {}", status.name),
+        ),
+        (PipelineState::Stopped, false) => (
+            Warning,
+            AlertKind::Stopped,
+            "It has ended, and takes no events".to_owned(),
+            "Only the program that embeds the server can start it again.".to_owned(),
+        ),
+        (PipelineState::Unavailable, false) => (
+            Critical,
+            AlertKind::Unavailable,
+            format!("It takes no events: {}", status.problem.as_deref()?),
+            "Remove the cause. Agents resume by themselves; a failed pipeline must be started again."
+                .to_owned(),
+        ),
+        _ => return None,
+    };
+    Some(Finding::new(level, kind, text, help))
 }
 
-pub(super) fn warning(text: &str) -> Finding {
+pub(super) fn cluster(reason: &str) -> Finding {
+    let text = format!("A part of the cluster can't be reached: {reason}");
+    Finding::new(Warning, AlertKind::Cluster, text, "Check NATS and the network between the servers.")
+}
+
+pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
+    let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
     let help = "Events are still taken. Remove the cause before another failure comes on top of it.";
-    Finding { key: Some(text.to_owned()), ..Finding::new(AlertLevel::Warning, text.to_owned(), help) }
+    let mut finding = Finding::new(Warning, kind, text.to_owned(), help);
+    (finding.alert.pipeline, finding.key) = (pipeline.map(str::to_owned), Some(text.to_owned()));
+    finding
 }
 
 pub(super) fn moved_aside(path: &Path) -> Finding {
@@ -85,7 +125,7 @@ pub(super) fn moved_aside(path: &Path) -> Finding {
         format!("A replica doesn't belong to the pipeline's history, and was moved to {}", path.display());
     let help = "It may have events that the pipeline lacks: `disruptor journal` reads them. Remove the \
                 directory when you no longer need it.";
-    Finding { key: Some(text.clone()), ..Finding::new(AlertLevel::Warning, text, help) }
+    Finding { key: Some(text.clone()), ..Finding::new(Warning, AlertKind::Replication, text, help) }
 }
 
 pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
@@ -94,106 +134,41 @@ pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
     let text = format!("These servers of the cluster are down: {}", names.join(", "));
     let help =
         "Start them again. Other servers have taken over what they led, and they catch up by themselves.";
-    Some(Finding { since: Some(since), ..Finding::new(AlertLevel::Warning, text, help) })
+    Some(Finding { since: Some(since), ..Finding::new(Warning, AlertKind::ServerDown, text, help) })
 }
 
-pub(super) fn input(input: &InputStatus) -> Option<Finding> {
-    let (state, help) = match input.state() {
-        InputState::Waiting => ("waits", "Remove the cause. The input then goes on where it was."),
-        InputState::Failed => ("has stopped", "Correct the cause, and restart the server."),
+pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
+    let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
+    let (level, what, help) = match input.state() {
+        InputState::Waiting => {
+            (Critical, format!("waits: {reason}"), "Remove the cause. The input then resumes where it was.")
+        }
+        InputState::Failed => {
+            (Critical, format!("has stopped: {reason}"), "Correct the cause, and restart the server.")
+        }
+        _ if !input.problems.is_empty() => (
+            Warning,
+            format!("can't read {} of its files: {}", input.problems.len(), input.problems[0]),
+            "It reads the others. The pipeline's status lists each file with its cause.",
+        ),
+        _ if skipped > 0 => (
+            Warning,
+            format!("has skipped {skipped} of its lines, rows or files: {reason}"),
+            "They weren't published. Correct the source, and publish them by hand if you need them.",
+        ),
         _ => return None,
     };
-    let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
-    Some(Finding::new(AlertLevel::Critical, format!("The input {} {state}: {reason}", input.name), help))
+    let mut finding = Finding::new(level, AlertKind::Input, format!("The input {} {what}", input.name), help);
+    finding.alert.events = (skipped > 0).then_some(skipped);
+    Some(finding.in_stage(&input.name))
 }
 
-/// What the server knows about a stage.
-pub(super) struct Situation<'a> {
-    pub(super) stage: &'a StageStatus,
-    /// Where it sends events.
-    pub(super) target: &'a str,
-    /// How long it hasn't moved although events wait for it.
-    pub(super) still: Duration,
-    pub(super) trend: Option<Trend>,
-    pub(super) now: SystemTime,
-}
-
-impl Situation<'_> {
-    /// Returns the worst problem of the stage.
-    pub(super) fn judge(&self) -> Option<(AlertKind, Finding)> {
-        let stuck = self.stuck().map(|finding| (AlertKind::Stuck, finding));
-        let standing = || self.no_progress().map(|finding| (AlertKind::NoProgress, finding));
-        let backlog = || self.backlog().map(|finding| (AlertKind::Backlog, finding));
-        stuck.or_else(standing).or_else(backlog)
-    }
-
-    /// Returns a finding about the event at which the stage is, for this time.
-    fn at_event(&self, time: Duration, text: String, help: impl Into<String>) -> Finding {
-        let level = if time >= STUCK { AlertLevel::Critical } else { AlertLevel::Warning };
-        let event = Some(self.stage.position);
-        Finding { event, since: self.now.checked_sub(time), ..Finding::new(level, text, help) }
-    }
-
-    fn stuck(&self) -> Option<Finding> {
-        let busy = Duration::try_from_secs_f64(self.stage.busy_for?).ok().filter(|busy| *busy >= BUSY)?;
-        let help = match self.stage.kind.as_str() {
-            "http" => {
-                format!("See whether {} is slow. A shorter timeout ends such a request earlier.", self.target)
-            }
-            "file" => "See whether its disk is full, slow or gone.".to_owned(),
-            "filter" | "map" => "Its filter takes very long for this event: use a simpler one.".to_owned(),
-            _ => "See what the stage waits for. If it never ends, restart the server: no event is lost."
-                .to_owned(),
-        };
-        let StageStatus { name, position, .. } = self.stage;
-        Some(self.at_event(busy, format!("{name} is still busy with event {position}"), help))
-    }
-
-    fn no_progress(&self) -> Option<Finding> {
-        let StageStatus { name, position, waiting, kind, last_error, .. } = self.stage;
-        let (text, help) = match last_error {
-            Some(error) if kind == "http" => (
-                format!("{name} can't go on at event {position}: {error}"),
-                format!("See whether {} works. The stage tries again, and no event is lost.", self.target),
-            ),
-            Some(error) => (
-                format!("{name} can't go on at event {position}: {error}"),
-                "Remove the cause. The stage tries again, and no event is lost.".to_owned(),
-            ),
-            None => (
-                format!("{name} doesn't go on at event {position}, although {waiting} events wait"),
-                "Stop and start the stages. If that doesn't help, restart the server.".to_owned(),
-            ),
-        };
-        (self.still >= BUSY).then(|| self.at_event(self.still, text, help))
-    }
-
-    fn backlog(&self) -> Option<Finding> {
-        let StageStatus { name, waiting, kind, .. } = self.stage;
-        let trend = self.trend.filter(|trend| trend.speed > 0.0)?;
-        let late = *waiting as f64 / trend.speed;
-        let growth = (*waiting as f64 - trend.before) / 30.0;
-        let is_lasting = self.now.duration_since(trend.since).is_ok_and(|time| time >= LASTING);
-        if late < LATE || !is_lasting {
-            return None;
-        }
-        let (course, help) = if growth <= 0.0 {
-            (format!("which takes about {}", time(late)), "It catches up. There is nothing to do.".to_owned())
-        } else {
-            let help = if kind == "http" {
-                format!(
-                    "{} is too slow: give the stage a larger batch, or the target more power.",
-                    self.target
-                )
-            } else {
-                "The stage is too slow for what comes: make it faster, or publish less.".to_owned()
-            };
-            (format!("and {growth:.0} more each second"), help)
-        };
-        let text = format!("{waiting} events wait for {name}, {course}");
-        let finding = Finding::new(AlertLevel::Warning, text, help);
-        Some(Finding { events: Some(*waiting), since: Some(trend.since), ..finding })
-    }
+pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
+    (events > 0).then(|| {
+        let text = format!("Retention removed events before {stage} got them: {events}");
+        let help = "They are lost to this stage. Keep events for longer, or make the stage faster.";
+        Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events)
+    })
 }
 
 pub(super) fn dead(letters: &OpenLetters) -> Finding {
@@ -203,12 +178,8 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
         _ => format!("{count} events failed, the last in {stage}: {reason}"),
     };
     let help = "Remove the cause or correct their data, and send them again.";
-    Finding { events: Some(*count), since: Some(*since), ..Finding::new(AlertLevel::Warning, text, help) }
-}
-
-/// Writes a time in whole seconds or minutes.
-fn time(seconds: f64) -> String {
-    if seconds < 120.0 { format!("{seconds:.0} s") } else { format!("{:.0} min", seconds / 60.0) }
+    let finding = Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count);
+    Finding { since: Some(*since), ..finding }
 }
 
 #[cfg(test)]
@@ -217,10 +188,10 @@ mod tests {
 
     #[test]
     fn a_disk_is_nearly_full_below_a_twentieth_and_ten_gibibytes() {
-        let level = |free, size| disk(Space { free, size }).map(|finding| finding.level);
+        let level = |free, size| disk(Space { free, size }).map(|finding| finding.alert.level);
         assert_eq!(level(6 << 30, 100 << 30), None);
-        assert_eq!(level(4 << 30, 100 << 30), Some(AlertLevel::Warning));
+        assert_eq!(level(4 << 30, 100 << 30), Some(Warning));
         assert_eq!(level(11 << 30, 4_000 << 30), None);
-        assert_eq!(level(0, 100 << 30), Some(AlertLevel::Critical));
+        assert_eq!(level(0, 100 << 30), Some(Critical));
     }
 }

@@ -10,15 +10,17 @@ mod report;
 mod series;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::pipeline::Latency;
-use disruptor_api::PipelineStatus;
+use disruptor_engine::Latency;
+use disruptor_engine::supervise::LatencyHistogram;
+
+use super::source::Sample;
 use series::{Point, Series, rounded};
 
 /// The time between two points of the last hour, in seconds.
-pub(crate) const STEP: u64 = 10;
+const STEP: u64 = 10;
 /// The number of points of the last hour.
 const HOUR: u64 = 360;
 /// The number of those points that become one point of the last day.
@@ -51,17 +53,8 @@ struct Track {
     day: Series,
     /// The events and failures at the last look.
     last: Option<(u64, u64)>,
-}
-
-/// How the backlog of a stage has changed.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Trend {
-    /// The events that it has handled in a second, on average over the last minute.
-    pub(crate) speed: f64,
-    /// The events that waited half a minute ago.
-    pub(crate) before: f64,
-    /// Since when more than a tenth of the present events have waited, within the last hour.
-    pub(crate) since: SystemTime,
+    /// The latencies up to then.
+    latencies: Option<LatencyHistogram>,
 }
 
 impl Track {
@@ -76,7 +69,6 @@ impl Track {
 
     /// Adds a point for what has changed since the last look.
     fn look(&mut self, step: u64, seconds: f64, events: u64, failures: u64, point: Point, is_first: bool) {
-        // A pipeline that is new began with nothing.
         let last = self.last.or((!is_first).then_some((0, 0)));
         self.last = Some((events, failures));
         let point = last.map(|(before, failed)| Point {
@@ -95,59 +87,38 @@ impl History {
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP / 2) / STEP
     }
 
-    /// Returns the time until the next look.
-    pub(crate) fn pause(now: SystemTime) -> Duration {
+    /// Returns the time until the next point is due.
+    pub(super) fn until_next_point(now: SystemTime) -> Duration {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         Duration::from_secs((now.as_secs() / STEP + 1) * STEP) - now
     }
 
-    /// Adds a point for each pipeline. `elapsed` is the time since the last look.
-    pub(crate) fn look(
-        &mut self,
-        now: SystemTime,
-        elapsed: Duration,
-        statuses: &[(PipelineStatus, Vec<Option<Latency>>)],
-    ) {
+    /// Adds a point for each source, and forgets those that are gone. `elapsed` is the time since the last
+    /// call.
+    pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
         let (step, seconds) = (Self::step(now), elapsed.as_secs_f64().max(0.001));
         let is_first = !std::mem::replace(&mut self.has_looked, true);
         self.now = step;
-        for (status, latencies) in statuses {
+        let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
+        self.pipelines.retain(|name, _| names.contains(name));
+        for sample @ Sample { status, .. } in samples.iter().filter(|sample| !sample.is_closed) {
+            // A served pipeline that is new began with nothing. An embedded one may have run for long.
+            let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
             tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);
             tracks.stages.retain(|name, _| status.stages.iter().any(|stage| stage.name == *name));
-            for (stage, latency) in status.stages.iter().zip(latencies) {
-                let track = match tracks.stages.get_mut(&stage.name) {
-                    Some(track) => track,
-                    None => tracks.stages.entry(stage.name.clone()).or_default(),
-                };
-                let point = Point {
-                    backlog: rounded(stage.waiting as f64),
-                    p50: latency.map_or(0.0, |latency| rounded(latency.p50)),
-                    p99: latency.map_or(0.0, |latency| rounded(latency.p99)),
-                    ..Point::default()
-                };
+            for (stage, details) in sample.stages() {
+                let track = tracks.stages.entry(stage.name.clone()).or_default();
+                let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
+                let histogram = details.supervised.as_ref().map(|status| &status.histogram);
+                if let Some(histogram) = histogram.filter(|histogram| histogram.count() > 0) {
+                    let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
+                    let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
+                    (point.p50, point.p99) = (rounded(p50.as_secs_f64()), rounded(p99.as_secs_f64()));
+                }
                 track.look(step, seconds, stage.position, stage.failed, point, is_first);
             }
         }
-    }
-
-    /// Forgets the pipelines that don't exist any more.
-    pub(crate) fn retain(&mut self, exists: impl Fn(&str) -> bool) {
-        self.pipelines.retain(|name, _| exists(name));
-    }
-
-    /// Returns how the backlog of a stage has changed, if that is known for the last minute.
-    pub(crate) fn trend(&self, pipeline: &str, stage: &str, waiting: u64) -> Option<Trend> {
-        let points = &self.pipelines.get(pipeline)?.stages.get(stage)?.hour;
-        let last: Vec<_> = points.window(self.now.saturating_sub(6)..=self.now).collect::<Option<_>>()?;
-        let speed = last[1..].iter().map(|point| f64::from(point.rate)).sum::<f64>() / 6.0;
-        let begin = self.now.saturating_sub(HOUR - 1);
-        let earlier = points.window(begin..=self.now).collect::<Vec<_>>();
-        let is_short = |point: &Option<Point>| {
-            point.is_none_or(|point| f64::from(point.backlog) <= waiting as f64 / 10.0)
-        };
-        let since = earlier.iter().rposition(is_short).map_or(begin, |index| begin + index as u64);
-        Some(Trend { speed, before: last[3].backlog.into(), since: time_of(since * STEP) })
     }
 }
 
@@ -157,34 +128,15 @@ fn time_of(seconds: u64) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
-    use disruptor_api::{Span, build};
+    use disruptor_api::{PipelineStatus, Span, StageStatus, build};
 
     use super::*;
-    use disruptor_api::{PipelineState, StageStatus};
 
-    fn status(events: u64, position: u64, failed: u64) -> (PipelineStatus, Vec<Option<Latency>>) {
-        let stage = build!(StageStatus {
-            name: "notify".to_owned(),
-            kind: "http".to_owned(),
-            position,
-            lag: events - position,
-            waiting: events - position,
-            handled: position,
-            withheld: 0,
-            failed,
-            last_error: None,
-            latency: None,
-            busy_for: None,
-        });
-        let status = build!(PipelineStatus {
-            name: "orders".to_owned(),
-            state: PipelineState::Running,
-            events,
-            stages: vec![stage],
-            inputs: Vec::new(),
-            problem: None,
-        });
-        (status, vec![Some(Latency { p50: 0.001, p99: 0.25 })])
+    fn sample(events: u64, position: u64, failed: u64) -> Sample {
+        let stage =
+            build!(StageStatus { name: "notify".into(), position, waiting: events - position, failed });
+        let status = build!(PipelineStatus { name: "orders".into(), events, stages: vec![stage] });
+        Sample { stages: vec![Default::default()], ..Sample::new(status) }
     }
 
     /// Looks every 10 seconds, while 1,000 events come and 900 are handled each time.
@@ -192,7 +144,7 @@ mod tests {
         let mut history = History::default();
         for look in 0..looks {
             let (now, elapsed) = (time_of(1_800_000_000 + look * STEP), Duration::from_secs(STEP));
-            history.look(now, elapsed, &[status(look * 1_000, look * 900, look / 100)]);
+            history.record(now, elapsed, &[sample(look * 1_000, look * 900, look / 100)]);
         }
         history
     }
@@ -209,7 +161,6 @@ mod tests {
         let notify = &report.stages[0];
         assert_eq!(notify.handled.last(), Some(&Some(90.0)));
         assert_eq!(notify.backlog.last(), Some(&Some(400.0)));
-        assert_eq!(notify.latency_p99.last(), Some(&Some(0.25)));
         assert_eq!(report.start, "2027-01-15T07:00:40Z");
     }
 
@@ -236,19 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn a_trend_tells_since_when_the_backlog_grows() {
-        let history = history(100);
-        let trend = history.trend("orders", "notify", 9_900).expect("known");
-        assert_eq!((trend.speed, trend.before), (90.0, 9_600.0));
-        // A tenth waited after 9 looks.
-        assert_eq!(trend.since, time_of(1_800_000_000 + 9 * STEP));
-        assert_eq!(history.trend("orders", "check", 9_900), None);
-    }
-
-    #[test]
     fn a_pipeline_that_is_gone_is_forgotten() {
         let mut history = history(3);
-        history.retain(|name| name != "orders");
+        history.record(time_of(1_800_000_030), Duration::from_secs(STEP), &[]);
         assert_eq!(history.all(Span::Hour, None).pipelines, []);
         let empty = history.pipeline("orders", Span::Hour, None);
         assert_eq!((empty.published, empty.stages), (vec![None; HOUR as usize], vec![]));

@@ -1,8 +1,8 @@
-//! The file of the history: a line of JSON for each stage. It only feeds charts, so that a damaged line is
-//! left out, and nothing waits for the disk.
+//! The file of the history: a line of JSON for each stage. It only feeds charts, so a damaged line is left
+//! out.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ impl Steps {
 }
 
 impl History {
-    /// Reads the history that [`save`](Self::save) has written. Without a file it is empty.
+    /// Reads the history that [`encode`](Self::encode) has returned. Without a file it is empty.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let mut history = Self::default();
         let file = match File::open(path) {
@@ -59,7 +59,7 @@ impl History {
         };
         for line in BufReader::new(file).lines() {
             let Ok(line) = serde_json::from_str::<Line>(&line?) else { continue };
-            let track = Track { hour: line.hour.read(HOUR), day: line.day.read(DAY), last: None };
+            let track = Track { hour: line.hour.read(HOUR), day: line.day.read(DAY), ..Track::default() };
             history.now = history.now.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
             match line.stage {
@@ -70,21 +70,20 @@ impl History {
         Ok(history)
     }
 
-    /// Writes the history to a file, and replaces the one from before.
-    pub(crate) fn save(&self, path: &Path) -> io::Result<()> {
-        let unfinished = path.with_extension("unfinished");
-        let mut file = BufWriter::new(File::create(&unfinished)?);
+    /// Returns the content of the file.
+    pub(in crate::observe) fn encode(&self) -> Vec<u8> {
+        let mut file = Vec::new();
         for (pipeline, tracks) in &self.pipelines {
             let published = std::iter::once((None, &tracks.published));
             let stages = tracks.stages.iter().map(|(name, track)| (Some(name.clone()), track));
             for (stage, track) in published.chain(stages) {
                 let (hour, day) = (Steps::new(&track.hour), Steps::new(&track.day));
-                serde_json::to_writer(&mut file, &Line { pipeline: pipeline.clone(), stage, hour, day })?;
-                file.write_all(b"\n")?;
+                let line = Line { pipeline: pipeline.clone(), stage, hour, day };
+                serde_json::to_writer(&mut file, &line).expect("it has only strings and numbers");
+                file.push(b'\n');
             }
         }
-        file.flush()?;
-        std::fs::rename(unfinished, path)
+        file
     }
 }
 
@@ -104,8 +103,7 @@ mod tests {
             track.published.put(step.into(), (step % 5 > 0).then_some(point));
         }
         history.now = 1_099;
-        history.save(&path).expect("saved");
-        let text = std::fs::read_to_string(&path).expect("read");
+        let text = String::from_utf8(history.encode()).expect("UTF-8");
         std::fs::write(&path, format!("no JSON\n{text}{}", &text[..text.len() / 2])).expect("written");
         let restored = History::open(&path).expect("read");
         for span in [Span::Hour, Span::Day] {

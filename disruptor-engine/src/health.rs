@@ -1,0 +1,356 @@
+//! The rules by which an agent or a stage is stuck, behind or failing. An engine's alert hook and the
+//! server's alerts both ask here, so they agree.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::supervise::{AgentState, Status};
+
+/// A backlog is too large if the consumer needs longer than this for it.
+const MAX_BACKLOG_TIME: Duration = Duration::from_secs(10);
+
+/// How long a backlog must have been too large. A shorter one may be a burst.
+const BACKLOG_WINDOW: Duration = Duration::from_secs(30);
+
+/// The time within which restarts and errors are counted.
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
+
+/// The time between two readings that are kept for these windows.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The limits beyond which an agent or a stage is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use = "limits take effect with `EngineBuilder::on_alert`"]
+pub struct AlertLimits {
+    busy_for: Duration,
+    critical_after: Duration,
+    lag: Option<u64>,
+    latency: Duration,
+    restarts: usize,
+    errors: usize,
+}
+
+impl Default for AlertLimits {
+    /// Reports an agent that stays at one message for 10 seconds, has had more than 10 seconds of work
+    /// waiting for half a minute, or was restarted three times or failed 60 times within a minute. Latency
+    /// has no limit.
+    fn default() -> Self {
+        Self {
+            busy_for: Duration::from_secs(10),
+            critical_after: Duration::from_secs(60),
+            lag: None,
+            latency: Duration::MAX,
+            restarts: 3,
+            errors: 60,
+        }
+    }
+}
+
+impl AlertLimits {
+    /// Sets how long an agent may stay at one message, be it in one call or in retries.
+    pub fn busy_for(self, busy_for: Duration) -> Self {
+        Self { busy_for, ..self }
+    }
+
+    /// Sets after how long at one message a server's alert is critical. The default is a minute.
+    pub fn critical_after(self, critical_after: Duration) -> Self {
+        Self { critical_after, busy_for: self.busy_for.min(critical_after), ..self }
+    }
+
+    /// Sets how many messages an agent may be behind. This replaces the default rule, which goes by the time
+    /// that they take.
+    pub fn lag(self, lag: u64) -> Self {
+        Self { lag: Some(lag), ..self }
+    }
+
+    /// Sets within which time 99 % of the last seconds' messages must reach an agent.
+    pub fn latency(self, latency: Duration) -> Self {
+        Self { latency, ..self }
+    }
+
+    /// Sets how often an agent must fail within a minute to be reported.
+    pub fn errors(self, errors: usize) -> Self {
+        Self { errors, ..self }
+    }
+
+    /// Sets how often an agent must be restarted within a minute to be reported.
+    pub fn restarts(self, restarts: usize) -> Self {
+        Self { restarts, ..self }
+    }
+}
+
+/// Why an agent is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum AlertReason {
+    /// It has been handling one message for too long.
+    Stuck,
+    /// It is too far behind.
+    Behind,
+    /// It was restarted too often.
+    Failing,
+    /// Messages take too long to reach it.
+    Slow,
+    /// It fails too often.
+    Errors,
+    /// It doesn't get past a message, although it isn't busy with it: it retries, or waits to.
+    Stalled,
+    /// It has stopped at a message or a snapshot that it can't decode, and needs an operator.
+    Halted,
+}
+
+/// What the rules need to know about an agent or a stage at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reading {
+    /// It has handled every event below this sequence.
+    pub position: u64,
+    /// The event that it is handling. Within a batch, this moves while the position doesn't.
+    pub current: Option<u64>,
+    /// The published events that it hasn't handled.
+    pub lag: u64,
+    /// Those of them that its upstream has released. Only they are its own fault.
+    pub waiting: u64,
+    /// How long its present call has taken.
+    pub busy_for: Option<Duration>,
+    /// The latency of its last events.
+    pub latency: Option<Duration>,
+    /// Its failures since it started.
+    pub errors: u64,
+    /// Its restarts since it started.
+    pub restarts: u64,
+    /// Whether it was told not to handle events.
+    pub is_paused: bool,
+    /// Whether it has stopped until an operator acts.
+    pub is_halted: bool,
+}
+
+/// Takes all its events for waiting, as if it had no upstream.
+impl From<&Status> for Reading {
+    fn from(status: &Status) -> Self {
+        Self {
+            position: status.position,
+            current: status.message.map(i64::unsigned_abs),
+            lag: status.lag,
+            waiting: status.lag,
+            busy_for: status.busy_for,
+            latency: status.last_latency,
+            errors: status.errors,
+            restarts: status.restarts,
+            is_paused: matches!(status.state, AgentState::Paused | AgentState::Stopped),
+            is_halted: status.halted.is_some(),
+        }
+    }
+}
+
+/// A limit that is exceeded.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Violation {
+    /// Which one.
+    pub reason: AlertReason,
+    /// Whether the consumer counts as not working at all.
+    pub is_critical: bool,
+    /// For how long, if the rule knows.
+    pub duration: Option<Duration>,
+}
+
+/// How a backlog has changed over the last half minute, in events per second.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Trend {
+    /// How fast the consumer has worked.
+    pub speed: f64,
+    /// How fast the backlog has grown. It is negative while the consumer catches up.
+    pub growth: f64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    time: Instant,
+    reading: Reading,
+}
+
+/// Remembers the last minute of an agent or a stage. What it keeps doesn't depend on limits, so that callers
+/// with different limits can share it.
+#[derive(Clone, Debug)]
+pub struct Tracker {
+    last: Sample,
+    /// Earlier readings, the oldest first. There is at least one.
+    samples: VecDeque<Sample>,
+    /// Since when events have waited at the present position.
+    stalled_since: Option<Instant>,
+    /// The furthest event that the consumer has begun at this position.
+    furthest: Option<u64>,
+    /// Its failures before it got to this position.
+    errors_before: u64,
+}
+
+impl Tracker {
+    /// Starts with a first reading. Failures before it don't count.
+    #[must_use]
+    pub fn new(reading: Reading, now: Instant) -> Self {
+        let last = Sample { time: now, reading };
+        let stalled_since = (reading.waiting > 0 && !reading.is_paused).then_some(now);
+        Self {
+            last,
+            samples: [last].into(),
+            stalled_since,
+            furthest: reading.current,
+            errors_before: reading.errors,
+        }
+    }
+
+    /// Adds a reading. Call this every few seconds, or more often.
+    pub fn record(&mut self, reading: Reading, now: Instant) {
+        let before = self.last.reading;
+        // A pause isn't held against the consumer, and counters that fall belong to a new one.
+        let is_new = reading.errors < before.errors || reading.restarts < before.restarts;
+        if reading.is_paused || before.is_paused || is_new {
+            *self = Self::new(reading, now);
+            return;
+        }
+        if reading.position != before.position {
+            (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
+        }
+        // Within a long batch or a replay, only the current event moves. In retries it moves too, in vain.
+        if reading.current > self.furthest && reading.errors == self.errors_before {
+            (self.stalled_since, self.furthest) = (None, reading.current);
+        }
+        self.stalled_since = (reading.waiting > 0).then(|| self.stalled_since.unwrap_or(now));
+        self.last = Sample { time: now, reading };
+        if self.samples.back().is_none_or(|sample| now - sample.time >= SAMPLE_INTERVAL) {
+            self.samples.push_back(self.last);
+        }
+        while self.samples.get(1).is_some_and(|sample| now - sample.time >= FAILURE_WINDOW) {
+            self.samples.pop_front();
+        }
+    }
+
+    /// Returns the limits that the last reading exceeds, the worst first.
+    #[must_use]
+    pub fn violations(&self, limits: &AlertLimits) -> Vec<Violation> {
+        let (Sample { time, reading }, first) = (self.last, self.samples[0].reading);
+        if reading.is_halted {
+            return vec![Violation { reason: AlertReason::Halted, is_critical: true, duration: None }];
+        }
+        let is_long = |duration: &Duration| *duration >= limits.busy_for;
+        let stalled = self.stalled_since.map(|since| time - since);
+        let standing = match reading.busy_for.filter(is_long) {
+            // Retries that each hang until a timeout are one stall, and become critical as one.
+            Some(busy) => Some((AlertReason::Stuck, busy.max(stalled.unwrap_or_default()))),
+            None => stalled.filter(is_long).map(|stalled| (AlertReason::Stalled, stalled)),
+        };
+        let standing = standing.map(|(reason, duration)| Violation {
+            reason,
+            is_critical: duration >= limits.critical_after,
+            duration: Some(duration),
+        });
+        let warnings = [
+            (AlertReason::Behind, limits.lag.map_or_else(|| self.trend().is_some(), |max| reading.lag > max)),
+            (AlertReason::Failing, reading.restarts - first.restarts >= limits.restarts as u64),
+            (AlertReason::Errors, reading.errors - first.errors >= limits.errors as u64),
+            (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
+        ];
+        let warnings = warnings.into_iter().filter(|(_, is_exceeded)| *is_exceeded);
+        let warnings = warnings.map(|(reason, _)| Violation { reason, is_critical: false, duration: None });
+        standing.into_iter().chain(warnings).collect()
+    }
+
+    /// Returns the trend of a backlog that has been too large throughout the last half minute.
+    #[must_use]
+    pub fn trend(&self) -> Option<Trend> {
+        let Sample { time, reading } = self.last;
+        let start = self.samples.iter().rposition(|sample| time - sample.time >= BACKLOG_WINDOW)?;
+        let first = self.samples[start];
+        let seconds = (time - first.time).as_secs_f64();
+        let reached = |it: &Reading| it.current.unwrap_or(0).max(it.position);
+        let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
+        let least = self.samples.range(start..).fold(reading.waiting, |min, it| min.min(it.reading.waiting));
+        let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
+        // A consumer without any speed is stalled, not behind.
+        let is_behind = speed > 0.0 && least as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
+        is_behind.then_some(Trend { speed, growth })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::AlertReason::{Behind, Errors, Failing, Halted, Stalled, Stuck};
+    use super::*;
+
+    /// Takes a reading each second, and returns the seconds at which the worst violation changes.
+    fn changes(
+        limits: AlertLimits,
+        read: impl Fn(u64) -> Reading,
+    ) -> Vec<(u64, Option<(AlertReason, bool)>)> {
+        let start = Instant::now();
+        let (mut tracker, mut last, mut changes) = (Tracker::new(read(0), start), None, Vec::new());
+        for second in 1..200 {
+            tracker.record(read(second), start + Duration::from_secs(second));
+            let worst = tracker.violations(&limits).first().map(|it| (it.reason, it.is_critical));
+            if std::mem::replace(&mut last, worst) != worst {
+                changes.push((second, worst));
+            }
+        }
+        changes
+    }
+
+    fn at(position: u64, waiting: u64) -> Reading {
+        Reading { position, lag: waiting, waiting, ..Reading::default() }
+    }
+
+    #[test]
+    fn a_stall_is_a_warning_then_critical_and_ends_with_progress() {
+        let read = |second| if second < 100 { at(41, 3) } else { at(44, 0) };
+        let expected = [(10, Some((Stalled, false))), (60, Some((Stalled, true))), (100, None)];
+        assert_eq!(changes(AlertLimits::default(), read), expected);
+        let strict = AlertLimits::default().critical_after(Duration::from_secs(3));
+        assert_eq!(changes(strict, read), [(3, Some((Stalled, true))), (100, None)]);
+    }
+
+    #[test]
+    fn neither_an_upstream_stall_nor_a_pause_is_held_against_a_consumer() {
+        assert_eq!(changes(AlertLimits::default(), |_| Reading { lag: 500, ..at(41, 0) }), []);
+        let resumed = |second| Reading { is_paused: second < 150, ..at(41, 3) };
+        assert_eq!(changes(AlertLimits::default(), resumed), [(160, Some((Stalled, false)))]);
+    }
+
+    #[test]
+    fn a_long_batch_and_a_replay_are_progress_and_a_retry_is_not() {
+        let long = |second| Reading { current: Some(second), ..at(0, 5) };
+        assert_eq!(changes(AlertLimits::default(), long), []);
+        let replay = |second| Reading { current: Some(second), ..at(1_000, 5) };
+        assert_eq!(changes(AlertLimits::default(), replay), []);
+        let retried = |second| Reading { current: Some(second), errors: second.min(1), ..at(0, 5) };
+        assert_eq!(changes(AlertLimits::default(), retried)[0], (10, Some((Stalled, false))));
+    }
+
+    #[test]
+    fn retries_that_each_hang_stay_critical() {
+        let read = |second| Reading { busy_for: Some(Duration::from_secs(second % 30)), ..at(41, 3) };
+        let changes = changes(AlertLimits::default(), read);
+        assert_eq!(changes[0], (10, Some((Stuck, false))));
+        assert!(changes.iter().all(|(at, it)| it.is_some_and(|it| it.1 == (*at >= 60))), "{changes:?}");
+    }
+
+    #[test]
+    fn a_lasting_backlog_is_reported_and_a_burst_is_not() {
+        let slow = |second| at(100 * second, 50 * second);
+        assert_eq!(changes(AlertLimits::default(), slow), [(50, Some((Behind, false)))]);
+        let burst = |second: u64| {
+            let handled = second.saturating_sub(100).min(25) * 40_000;
+            at(handled, if second < 100 { 0 } else { 1_000_000 - handled })
+        };
+        assert_eq!(changes(AlertLimits::default(), burst), []);
+        assert_eq!(changes(AlertLimits::default().lag(100), slow), [(3, Some((Behind, false)))]);
+        assert_eq!(changes(AlertLimits::default().lag(1_000_000), slow), []);
+    }
+
+    #[test]
+    fn failures_count_for_a_minute_and_a_halt_is_critical_at_once() {
+        let restarts = |second: u64| Reading { restarts: 7 + second.min(3), ..at(second, 0) };
+        assert_eq!(changes(AlertLimits::default(), restarts), [(3, Some((Failing, false))), (65, None)]);
+        let errors = |second| Reading { errors: 2 * second, ..at(second, 0) };
+        assert_eq!(changes(AlertLimits::default(), errors), [(30, Some((Errors, false)))]);
+        let halted = |second| Reading { is_halted: second >= 5, ..at(0, 0) };
+        assert_eq!(changes(AlertLimits::default(), halted), [(5, Some((Halted, true)))]);
+    }
+}

@@ -1,0 +1,147 @@
+//! The alerts about stages and agents. The engine's rules decide what is wrong; this puts it into words.
+
+use std::time::SystemTime;
+
+use disruptor_api::{AlertKind, AlertLevel, SourceKind, StageStatus};
+use disruptor_engine::health::{Tracker, Trend, Violation};
+use disruptor_engine::{AgentState, AlertLimits, AlertReason};
+
+use super::rules::Finding;
+use crate::observe::source::StageSample;
+
+/// What the server knows about a stage.
+pub(super) struct Stage<'a> {
+    pub(super) source: SourceKind,
+    pub(super) status: &'a StageStatus,
+    pub(super) details: &'a StageSample,
+    pub(super) tracker: &'a Tracker,
+    /// The events that it has recently given up on, if it is embedded.
+    pub(super) dead: u64,
+}
+
+impl Stage<'_> {
+    /// Returns the worst problem of the stage.
+    pub(super) fn judge(&self, limits: &AlertLimits, now: SystemTime) -> Option<Finding> {
+        let worst = self.tracker.violations(limits).first().map(|worst| self.describe(worst, now));
+        Some(worst.or_else(|| self.embedded())?.in_stage(&self.status.name))
+    }
+
+    fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
+        let StageStatus { name, position, waiting, .. } = self.status;
+        // A served stage may retry a whole batch, and an agent may be anywhere in one.
+        let event = self.details.reading.current.filter(|_| !self.source.is_served()).unwrap_or(*position);
+        let (kind, text, help) = match violation.reason {
+            AlertReason::Halted => (
+                AlertKind::Halted,
+                format!("{name} has halted: {}", self.halted().unwrap_or_default()),
+                "No event is skipped meanwhile.".to_owned(),
+            ),
+            AlertReason::Stuck => {
+                (AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
+            }
+            AlertReason::Stalled if self.status.last_error.is_some() => (
+                AlertKind::NoProgress,
+                format!("{name} can't get past event {event}{}", self.error()),
+                format!("{} The stage retries, and no event is lost.", self.remedy()),
+            ),
+            AlertReason::Stalled => (
+                AlertKind::NoProgress,
+                format!("{name} makes no progress at event {event}, although {waiting} events wait"),
+                self.stuck_help(),
+            ),
+            AlertReason::Behind => return self.backlog(),
+            AlertReason::Slow => {
+                let latency = self.details.reading.latency.unwrap_or_default();
+                (AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
+            }
+            // Restarts and errors.
+            _ => (AlertKind::Failing, format!("{name} keeps failing{}", self.error()), self.remedy()),
+        };
+        let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
+        let mut finding = Finding::new(level, kind, text, help);
+        finding.alert.event = violation.duration.map(|_| event);
+        finding.since = violation.duration.and_then(|duration| now.checked_sub(duration));
+        finding
+    }
+
+    fn backlog(&self) -> Finding {
+        let StageStatus { name, waiting, lag, .. } = self.status;
+        let (text, help) = match self.tracker.trend() {
+            Some(Trend { speed, growth }) if growth <= 0.0 => (
+                format!(
+                    "{waiting} events wait for {name}, which takes about {}",
+                    time(*waiting as f64 / speed)
+                ),
+                "It is catching up. There is nothing to do.".to_owned(),
+            ),
+            Some(Trend { growth, .. }) => (
+                format!("{waiting} events wait for {name}, and {growth:.0} more each second"),
+                self.slow_help(),
+            ),
+            None if waiting < lag => {
+                (format!("{name} is {lag} events behind"), "Look at its upstream stages first.".to_owned())
+            }
+            None => (format!("{name} is {lag} events behind"), self.slow_help()),
+        };
+        Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
+    }
+
+    /// Reports for an embedded source what the state and the dead letters of a served pipeline tell.
+    fn embedded(&self) -> Option<Finding> {
+        let (name, dead) = (&self.status.name, self.dead);
+        if self.source.is_served() {
+            None
+        } else if self.details.supervised.as_ref().is_some_and(|agent| agent.state == AgentState::Paused) {
+            let (text, help) =
+                (format!("{name} is paused"), "Its messages wait until the program resumes it.");
+            Some(Finding::new(AlertLevel::Warning, AlertKind::Stopped, text, help))
+        } else {
+            let events = if dead == 1 { "an event".to_owned() } else { format!("{dead} events") };
+            let text = format!("{name} gave up on {events}{}", self.error());
+            let finding = Finding::new(AlertLevel::Warning, AlertKind::DeadLetters, text, self.remedy());
+            (dead > 0).then(|| finding.with_events(dead))
+        }
+    }
+
+    fn halted(&self) -> Option<&str> {
+        self.details.supervised.as_ref()?.halted.as_deref()
+    }
+
+    fn error(&self) -> String {
+        self.status.last_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default()
+    }
+
+    fn remedy(&self) -> String {
+        let target = self.details.target.as_ref();
+        target.map_or_else(|| "Remove the cause.".to_owned(), |target| format!("Check that {target} works."))
+    }
+
+    fn stuck_help(&self) -> String {
+        match (&self.details.target, self.status.kind.as_str()) {
+            (Some(target), _) => {
+                return format!(
+                    "Check whether {target} is slow. A shorter timeout ends such a request earlier."
+                );
+            }
+            _ if !self.source.is_served() => "See what its thread waits for: it has the stage's name.",
+            (_, "file") => "Check whether its disk is full, slow or gone.",
+            (_, "filter" | "map") => "Its filter takes very long for this event: use a simpler one.",
+            _ => "See what the stage waits for. If it never ends, restart the server: no event is lost.",
+        }
+        .to_owned()
+    }
+
+    fn slow_help(&self) -> String {
+        match &self.details.target {
+            Some(target) => {
+                format!("{target} is too slow: give the stage a larger batch, or scale the target.")
+            }
+            None => "The stage is too slow for the load: make it faster, or publish less.".to_owned(),
+        }
+    }
+}
+
+/// Writes a time in whole seconds or minutes.
+fn time(seconds: f64) -> String {
+    if seconds < 120.0 { format!("{seconds:.0} s") } else { format!("{:.0} min", seconds / 60.0) }
+}

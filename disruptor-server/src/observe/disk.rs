@@ -1,0 +1,39 @@
+//! How much of the disk is used, and by whom.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// The size of a disk and what is left of it, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Space {
+    pub(super) free: u64,
+    pub(super) size: u64,
+}
+
+/// The last measurement. A scrape only reads this, so it costs the same however many files there are.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DiskUse {
+    pub(super) space: Option<Space>,
+    pub(super) bytes_by_source: BTreeMap<String, u64>,
+}
+
+/// Returns the space on the disk that has this directory, if the system tells it.
+pub(super) fn space(directory: &Path) -> Option<Space> {
+    let system = rustix::fs::statvfs(directory).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
+    Some(Space { free: bytes(system.f_bavail), size: bytes(system.f_blocks) })
+}
+
+/// Returns the bytes that are allocated to the files below a directory, as `du` does. Links aren't followed,
+/// and files that retention removes meanwhile count as empty.
+pub(super) fn used_bytes(directory: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
+        // The unit of `st_blocks` doesn't depend on the file system.
+        Ok(metadata) => metadata.blocks() * 512,
+        Err(_) => 0,
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
+}

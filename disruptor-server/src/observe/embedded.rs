@@ -1,0 +1,210 @@
+//! The engines and `disruptor!` pipelines of the program that embeds the server.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use disruptor_api::{PipelineState, PipelineStatus, SourceKind, StageCounts, StageStatus, build};
+use disruptor_engine::config::{ConfigError, Problem};
+use disruptor_engine::health::Reading;
+use disruptor_engine::supervise::Counts;
+use disruptor_engine::{AgentState, AgentStatus, Control, ControlError, Engine, MessageType};
+use disruptor_runtime::{Monitor, StageSnapshot, StateSnapshot};
+
+use super::source::{Sample, Source, StageSample};
+
+/// The name of the first engine that wasn't given one. Later ones get `-2`, `-3` and so on.
+const ENGINE_NAME: &str = "agents";
+
+/// Follows the name of an embedded source while a served pipeline has the same. Neither name can have a dot.
+const CLASH_SUFFIX: &str = ".embedded";
+
+/// An engine, whatever the type of its messages is.
+trait Agents: Source {
+    fn list(&self) -> Vec<AgentStatus>;
+    fn restart(&self, agent: &str) -> Result<(), ControlError>;
+}
+
+/// The embedded sources, in the order in which they were added.
+#[derive(Clone, Default)]
+pub(crate) struct Embedded {
+    engines: Vec<(String, Arc<dyn Agents>)>,
+    monitors: Vec<(String, Arc<Monitor>)>,
+}
+
+impl Embedded {
+    pub(crate) fn add_engine<M: MessageType>(&mut self, name: Option<String>, engine: Arc<Engine<M>>) {
+        let name = name.unwrap_or_else(|| {
+            let numbered = (2..).map(|number| format!("{ENGINE_NAME}-{number}"));
+            let mut names = std::iter::once(ENGINE_NAME.to_owned()).chain(numbered);
+            names.find(|name| self.names().all(|taken| taken != name)).expect("the names never end")
+        });
+        self.engines.push((name, engine));
+    }
+
+    pub(crate) fn add_monitor(&mut self, name: String, monitor: Monitor) {
+        self.monitors.push((name, Arc::new(monitor)));
+    }
+
+    pub(crate) fn remove_monitor(&mut self, name: &str) {
+        self.monitors.retain(|(known, _)| known != name);
+    }
+
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.engines.iter().map(|(name, _)| name).chain(self.monitors.iter().map(|(name, _)| name))
+    }
+
+    /// Checks that the names are valid and differ from each other.
+    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+        let mut problems = Vec::new();
+        for (index, name) in self.names().enumerate() {
+            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+            if !(1..=100).contains(&name.len()) || !name.bytes().all(is_plain) {
+                let text = format!("`{}` can't be the name of a monitor or an engine", name.escape_debug());
+                problems.push(Problem::new(text).help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
+            } else if self.names().take(index).any(|earlier| earlier == name) {
+                let text = format!("two monitors or engines are called `{name}`");
+                problems.push(Problem::new(text).help("give one of them another name"));
+            }
+        }
+        if problems.is_empty() { Ok(()) } else { Err(ConfigError { problems }) }
+    }
+
+    /// Returns the sources under names that no served pipeline has. Clients and other servers create
+    /// pipelines at any time, so a clash must not be an error.
+    pub(super) fn sources(&self, is_served: impl Fn(&str) -> bool) -> Vec<(String, Arc<dyn Source>)> {
+        let engines = self.engines.iter().map(|(_, engine)| Arc::clone(engine) as Arc<dyn Source>);
+        let monitors = self.monitors.iter().map(|(_, monitor)| Arc::clone(monitor) as Arc<dyn Source>);
+        let unique = |name: &String| format!("{name}{}", if is_served(name) { CLASH_SUFFIX } else { "" });
+        self.names().map(unique).zip(engines.chain(monitors)).collect()
+    }
+
+    pub(crate) fn agents(&self) -> Vec<AgentStatus> {
+        self.engines.iter().flat_map(|(_, engine)| engine.list()).collect()
+    }
+
+    /// Restarts an agent of the first engine that has it.
+    pub(crate) fn restart(&self, agent: &str) -> Result<(), ControlError> {
+        let mut all = Vec::new();
+        for (_, engine) in &self.engines {
+            match engine.restart(agent) {
+                Err(ControlError::Unknown { known, .. }) => all.extend(known),
+                result => return result,
+            }
+        }
+        Err(ControlError::Unknown { agent: agent.to_owned(), known: all })
+    }
+}
+
+impl fmt::Debug for Embedded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.names()).finish()
+    }
+}
+
+impl<M: MessageType> Agents for Engine<M> {
+    fn list(&self) -> Vec<AgentStatus> {
+        self.agents()
+    }
+
+    fn restart(&self, agent: &str) -> Result<(), ControlError> {
+        self.control(agent, Control::Reload).map(drop)
+    }
+}
+
+impl<M: MessageType> Source for Engine<M> {
+    fn sample(&self, name: &str) -> Sample {
+        let (agents, mut sample) = (self.readings(), Sample::default());
+        let has_ended = |(status, reading, _): &(AgentStatus, Reading, _)| {
+            status.state == AgentState::Stopped && !reading.is_halted
+        };
+        let has_ended = !agents.is_empty() && agents.iter().all(has_ended);
+        let problem = self.stream().and_then(|stream| stream.unavailable());
+        sample.status = status(name, SourceKind::Agents, self.published().unsigned_abs(), problem, has_ended);
+        (sample.limits, sample.has_counts) = (self.alert_limits(), self.stream().is_some());
+        for (agent, reading, after) in agents {
+            let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = agent.counts;
+            sample.status.stages.push(build!(StageStatus {
+                counts: build!(StageCounts { passed, filtered, rejected, dead, expired, uncounted }),
+                handled: agent.handled,
+                failed: agent.dead,
+                withheld: agent.withheld,
+                last_error: agent.last_error.clone(),
+                latency: agent.last_latency.map(|latency| latency.as_secs_f64()),
+                ..stage_status(&agent.name, "agent", after, &reading)
+            }));
+            sample.stages.push(StageSample { reading, supervised: Some(agent), target: None });
+        }
+        sample
+    }
+
+    fn directory(&self) -> Option<PathBuf> {
+        self.stream().map(|stream| stream.directory().to_owned())
+    }
+}
+
+impl Source for Monitor {
+    fn sample(&self, name: &str) -> Sample {
+        let (snapshot, rows) = (self.snapshot(), self.topology().stages);
+        let (problem, has_ended) =
+            (snapshot.failure.as_ref().map(ToString::to_string), snapshot.state == StateSnapshot::Ended);
+        let events = snapshot.published.unsigned_abs();
+        let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
+        for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {
+            // By name: a pipeline that was built at run time may have changed between the two calls.
+            let after = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
+            let after: Vec<_> = after.map(|index| rows[*index].name.to_owned()).collect();
+            let upstream = snapshot.stages.iter().filter(|other| after.contains(&other.stage));
+            let held_back = upstream.map(|other| other.backlog).max().unwrap_or(0);
+            let reading = Reading {
+                position: cursor.unsigned_abs(),
+                lag: *backlog as u64,
+                waiting: backlog.saturating_sub(held_back) as u64,
+                errors: counters.faults,
+                is_paused: *ended,
+                ..Reading::default()
+            };
+            let failure = snapshot.failure.as_ref().filter(|failure| failure.stage == *stage);
+            sample.status.stages.push(build!(StageStatus {
+                handled: counters.events,
+                failed: counters.skipped,
+                withheld: counters.withheld,
+                last_error: failure.map(|failure| failure.cause.clone()),
+                ..stage_status(stage, "stage", after, &reading)
+            }));
+            sample.stages.push(StageSample { reading, ..StageSample::default() });
+        }
+        sample
+    }
+
+    fn directory(&self) -> Option<PathBuf> {
+        None
+    }
+}
+
+fn status(
+    name: &str,
+    source: SourceKind,
+    events: u64,
+    problem: Option<String>,
+    ended: bool,
+) -> PipelineStatus {
+    let state = match problem {
+        Some(_) => PipelineState::Unavailable,
+        None if ended => PipelineState::Stopped,
+        None => PipelineState::Running,
+    };
+    build!(PipelineStatus { name: name.to_owned(), source, state, events, problem })
+}
+
+fn stage_status(name: &str, kind: &str, after: Vec<String>, reading: &Reading) -> StageStatus {
+    build!(StageStatus {
+        name: name.to_owned(),
+        kind: kind.to_owned(),
+        after,
+        position: reading.position,
+        lag: reading.lag,
+        waiting: reading.waiting,
+        busy_for: reading.busy_for.map(|time| time.as_secs_f64()),
+    })
+}

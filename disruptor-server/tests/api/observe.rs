@@ -1,0 +1,216 @@
+//! Served pipelines, agents and `disruptor!` pipelines in metrics, alerts, health and history.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Barrier};
+use std::time::Duration;
+
+use disruptor_engine::{AgentOptions, AlertLimits, Context, Control, Engine};
+use disruptor_pipeline::disruptor;
+use disruptor_server::pipeline::{Event, Verdict};
+use disruptor_server::{Builder, Server};
+use progress::until;
+use serde_json::{Value, json};
+
+use crate::client::{EVENTS, curl, get};
+
+fn builder(scratch: &tempfile::TempDir) -> Builder {
+    Server::builder().bind("127.0.0.1:0").data(scratch.path())
+}
+
+fn agent(name: &str) -> AgentOptions<u64> {
+    AgentOptions::stateless(name, |_: &u64, _: &mut Context<'_, u64>| Ok(()))
+}
+
+/// Returns the alerts as `LEVEL KIND PIPELINE/STAGE`. The disk of this machine may be nearly full.
+fn alerts(server: SocketAddr, query: &str) -> Vec<String> {
+    let overview = get(server, &format!("/api/v1/overview?{query}")).expect(200).json();
+    let all = overview["alerts"].as_array().expect("a list").iter().filter(|alert| alert["kind"] != "disk");
+    let line = |alert: &Value| {
+        let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
+        format!("{} {} {}/{}", text("level"), text("kind"), text("pipeline"), text("stage"))
+    };
+    all.map(line).collect()
+}
+
+fn metric(server: SocketAddr, series: &str) -> Option<f64> {
+    let metrics = get(server, "/metrics").expect(200);
+    metrics.text().lines().find_map(|line| line.strip_prefix(&format!("disruptor_{series} "))?.parse().ok())
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    list.as_array().expect("a list").iter().map(|it| it["name"].as_str().expect("a name")).collect()
+}
+
+#[test]
+fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
+    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Barrier::new(4)));
+    let [for_stage, for_agent, for_ring] = [(); 3].map(|()| Arc::clone(&gate));
+    let first = AgentOptions::stateless("first", move |_: &u64, _: &mut Context<'_, u64>| {
+        for_agent.wait();
+        Ok(())
+    });
+    let engine = Engine::builder().agent(first).agent(agent("second").after("first"));
+    let engine = Arc::new(engine.start().expect("started"));
+    let pipeline = disruptor! {
+        event: u64;
+        first(sequence) = move |_| { for_ring.wait(); };
+        second(sequence) = |_| {};
+        < first -> second >
+    };
+    let (mut producer, running) = pipeline.spawn().expect("started");
+    let stage = move || {
+        let gate = Arc::clone(&for_stage);
+        move |_: &Event<'_>| {
+            gate.wait();
+            Ok(Verdict::Pass)
+        }
+    };
+    let builder = builder(&scratch).stage("first", stage).agents(Arc::clone(&engine));
+    let server = builder.monitor("ticks", running.monitor()).start().expect("started");
+    let address = server.address();
+    let orders = r#"{"name": "orders", "flow": "< journal -> first -> second >",
+        "stages": {"second": {"filter": "true"}}}"#;
+    curl(address, "/api/v1/disruptor", orders).expect(201);
+    curl(address, EVENTS, "1").expect(200);
+    let _ = engine.publisher().publish(1).expect("published");
+    producer.publish(|_| {}).expect("published");
+
+    let stalled =
+        ["critical stuck agents/first", "critical stuck orders/first", "critical no_progress ticks/first"];
+    until("each first stage is critical", || alerts(address, "stuck=0.01") == stalled);
+    assert_eq!(alerts(address, "backlog=0&stuck=1000").len(), 6);
+    get(address, "/api/v1/overview?stuk=1").expect(400);
+    gate.wait();
+
+    for (name, source) in [("orders", "served"), ("agents", "agents"), ("ticks", "monitor")] {
+        let stage = format!(r#"{{pipeline="{name}",stage="second"}}"#);
+        until("it is handled", || metric(address, &format!("stage_handled_total{stage}")) == Some(1.0));
+        until("nothing is left", || metric(address, &format!("stage_lag{stage}")) == Some(0.0));
+        assert_eq!(metric(address, &format!(r#"pipeline_events_total{{pipeline="{name}"}}"#)), Some(1.0));
+        let info = format!(r#"pipeline_info{{pipeline="{name}",source="{source}"}}"#);
+        assert_eq!(metric(address, &info), Some(1.0));
+        let path = format!("/api/v1/disruptor/{name}");
+        get(address, &format!("{path}/health")).expect(200);
+        get(address, &format!("{path}/history")).expect(200);
+        let own = get(address, &format!("{path}/metrics")).expect(200);
+        let mut samples = own.text().lines().filter(|line| !line.starts_with('#'));
+        assert!(samples.all(|line| line.contains(&format!(r#"pipeline="{name}""#))), "{}", own.text());
+    }
+    assert_eq!(alerts(address, "stuck=0.01"), [""; 0]);
+    let history = || get(address, "/api/v1/disruptor/ticks/history").json();
+    until("it has a history", || names(&history()["stages"]) == ["first", "second"]);
+    assert_eq!(names(&get(address, "/api/v1/disruptor").json()), ["orders"]);
+}
+
+#[test]
+fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_balancer() {
+    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Barrier::new(2)));
+    let for_agent = Arc::clone(&gate);
+    let risk = AgentOptions::stateless("risk", move |_: &u64, _: &mut Context<'_, u64>| {
+        for_agent.wait();
+        Ok(())
+    });
+    // The server takes the limits of the engine's own hook.
+    let limits = AlertLimits::default().critical_after(Duration::from_millis(1));
+    let engine = Arc::new(Engine::builder().agent(risk).on_alert(limits, |_| {}).start().expect("started"));
+    let server = builder(&scratch).agents_as("trades", Arc::clone(&engine)).start().expect("started");
+    let address = server.address();
+    let _ = engine.publisher().publish(1).expect("published");
+    // Nobody asks for the alerts.
+    let health = || get(address, "/health").expect(200).json();
+    until("it is critical", || health() == json!({"healthy": true, "problems": {}, "status": "critical"}));
+    let alert = r#"alert{pipeline="trades",stage="risk",kind="stuck",level="critical"}"#;
+    until("the alert is exported", || metric(address, alert) == Some(1.0));
+    assert!(metric(address, r#"alerts{level="critical"}"#) >= Some(1.0));
+
+    gate.wait();
+    let _ = engine.control("risk", Control::Pause).expect("sent");
+    until("it is paused", || alerts(address, "stuck=1000") == ["warning stopped trades/risk"]);
+    assert_eq!(metric(address, alert), None);
+}
+
+#[test]
+fn a_failed_pipeline_is_critical_until_its_next_run_replaces_it() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let spawn = || {
+        let pipeline =
+            disruptor! { event: u64; check(sequence) = |at| assert!(at < 0, "no limit"); < check > };
+        pipeline.spawn().expect("started")
+    };
+    let (mut producer, running) = spawn();
+    let server = builder(&scratch).monitor("ticks", running.monitor()).start().expect("started");
+    producer.publish(|_| {}).expect("published");
+    until("it has failed", || alerts(server.address(), "") == ["critical unavailable ticks/"]);
+    assert!(get(server.address(), "/api/v1/disruptor/ticks/health").expect(503).text().contains("no limit"));
+    assert_eq!(get(server.address(), "/health").expect(200).json()["status"], "critical");
+    assert!(running.join().is_err());
+
+    let (_producer, running) = spawn();
+    server.monitor("ticks", running.monitor()).expect("replaced");
+    assert_eq!(alerts(server.address(), ""), [""; 0]);
+}
+
+#[test]
+fn names_never_clash() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let engine = Arc::new(Engine::builder().agent(agent("risk")).start().expect("started"));
+    let two = builder(&scratch).agents(Arc::clone(&engine)).agents(Arc::clone(&engine));
+    let error =
+        |name: &str| two.clone().agents_as(name, Arc::clone(&engine)).start().expect_err(name).to_string();
+    assert!(error("agents-2").contains("two monitors or engines are called `agents-2`"));
+    assert!(error("a\"b").contains("can't be the name"));
+
+    let server = two.start().expect("started");
+    curl(server.address(), "/api/v1/disruptor", r#"{"name": "agents"}"#).expect(201);
+    let overview = get(server.address(), "/api/v1/overview").json();
+    assert_eq!(names(&overview["pipelines"]), ["agents", "agents.embedded", "agents-2"]);
+    get(server.address(), "/api/v1/disruptor/agents.embedded/history").expect(200);
+}
+
+#[test]
+fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = builder(&scratch).start().expect("started");
+    let address = server.address();
+    curl(address, "/api/v1/disruptor", r#"{"name": "orders", "stages": {"check": {"filter": ". > 1"}}}"#)
+        .expect(201);
+    curl(address, EVENTS, "[1, 2, 3]").expect(200);
+    let stage = r#"pipeline="orders",stage="check""#;
+    let outcome =
+        |outcome| metric(address, &format!(r#"stage_outcomes_total{{{stage},outcome="{outcome}"}}"#));
+    until("all are counted", || (outcome("passed"), outcome("filtered")) == (Some(2.0), Some(1.0)));
+    let count = || metric(address, &format!("stage_latency_seconds_count{{{stage}}}"));
+    until("a latency is measured", || count() >= Some(1.0));
+
+    let response = get(address, "/metrics").expect(200);
+    assert_eq!(response.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
+    let (mut family, mut buckets) = (("", ""), Vec::new());
+    for line in response.text().lines().filter(|line| !line.starts_with("# HELP ")) {
+        if let Some(declared) = line.strip_prefix("# TYPE ") {
+            family = declared.split_once(' ').expect(line);
+            assert_eq!(family.0.ends_with("_total"), family.1 == "counter", "{line}");
+            continue;
+        }
+        let (series, value) = line.rsplit_once(' ').expect(line);
+        let suffix = series.split('{').next().and_then(|name| name.strip_prefix(family.0)).expect(line);
+        assert_eq!(suffix.is_empty(), family.1 != "histogram", "{line}");
+        let value: f64 = value.parse().expect(line);
+        if let Some((_, bound)) = series.split_once("le=\"").filter(|_| suffix == "_bucket") {
+            buckets.push((bound.split('"').next().and_then(|it| it.parse::<f64>().ok()).expect(line), value));
+        }
+    }
+    assert!(buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1), "{buckets:?}");
+    assert_eq!(buckets.last().copied(), count().map(|count| (f64::INFINITY, count)));
+    assert!(metric(address, &format!("stage_latency_seconds_sum{{{stage}}}")) > Some(0.0));
+    assert!(metric(address, "disk_size_bytes") > metric(address, "disk_free_bytes"));
+
+    let history = || get(address, "/api/v1/disruptor/orders/history").json();
+    let has_latency =
+        || history()["stages"][0]["latency_p99"].as_array().is_some_and(|it| it.iter().any(Value::is_number));
+    until("the history has the latency", has_latency);
+
+    // The start measures the disk at once.
+    server.stop(Duration::from_secs(60)).expect("stopped");
+    let server = builder(&scratch).start().expect("started");
+    assert!(metric(server.address(), r#"pipeline_disk_bytes{pipeline="orders"}"#) > Some(0.0));
+}
