@@ -9,7 +9,8 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The directory in which the program works.
 pub(crate) const DIRECTORY: &str = "DISRUPTOR_CRASH_DIRECTORY";
-/// `record`, or `STEP:PASS`: the program is killed when it reaches the step for that time, counted from 1.
+/// `record`, or `STEP:PASS`: the program is killed when it reaches the step for the `PASS`th time, counting
+/// from 1.
 pub(crate) const KILL: &str = "DISRUPTOR_CRASH_KILL";
 /// The directory for the program's reports: steps, promises, and the undo log of its disk.
 pub(crate) const REPORT: &str = "DISRUPTOR_CRASH_REPORT";
@@ -26,7 +27,7 @@ pub fn directory() -> Option<PathBuf> {
 /// Names a step. Under a [`Harness`](crate::Harness) the program may be killed here; otherwise this does
 /// nothing.
 ///
-/// A good name says what is done and how far it is: `snapshot.renamed`.
+/// A good name says what is being done and how far it has got: `snapshot.renamed`.
 pub fn point(step: &str) {
     let Some(session) = session() else { return };
     match &session.mode {
@@ -43,7 +44,8 @@ pub fn point(step: &str) {
     }
 }
 
-/// Reports a promise that the program has made: what the check will hold it to. It outlives the program.
+/// Reports a promise that the program has made, which the check will later verify. The report outlives the
+/// program.
 pub fn tell(promise: impl Display) {
     if let Some(session) = session() {
         write_line(&mut lock(&session.told), &promise.to_string());
@@ -87,7 +89,7 @@ fn session() -> Option<&'static Session> {
     session.as_ref()
 }
 
-/// Writes a line with one call. A kill may still cut it, where a page of the file ends.
+/// Writes a line with a single call. A kill may still truncate it at a page boundary.
 pub(crate) fn write_line(file: &mut File, line: &str) {
     file.write_all(format!("{line}\n").as_bytes()).expect("the harness's directory takes a line");
 }

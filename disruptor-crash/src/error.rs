@@ -16,7 +16,7 @@ pub enum Error {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The OS error.
         error: io::Error,
     },
     /// The program failed without being killed.
@@ -24,7 +24,7 @@ pub enum Error {
     Program {
         /// How it ended.
         status: String,
-        /// The end of what it printed.
+        /// The tail of its output.
         output: String,
     },
     /// The program reached no step and wrote nothing, so there is nothing to test.
@@ -32,7 +32,7 @@ pub enum Error {
         "the program names no steps: call `disruptor_crash::point`, and check that the child does its work"
     )]
     NoSteps,
-    /// The check failed for what a killed program left.
+    /// The check failed on the files that a killed program left.
     #[error("after {kill}: {reason}")]
     Check {
         /// Where the program was killed.

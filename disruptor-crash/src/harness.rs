@@ -1,4 +1,4 @@
-//! The part that runs in the test: it starts the program, kills it, and calls a check for what is left.
+//! The part that runs in the test: it starts the program, kills it, and checks the files that are left.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -42,7 +42,7 @@ impl fmt::Display for Kill {
     }
 }
 
-/// What a killed program has left, for the check.
+/// What a killed program has left behind, as input for the check.
 #[derive(Debug)]
 pub struct Run {
     /// Where it was killed.
@@ -58,11 +58,11 @@ pub struct Run {
 pub struct Report {
     /// How often the program was killed and checked.
     pub kills: u64,
-    /// Kills whose step the program didn't reach this time, as its threads ran in another order.
+    /// Kills whose step the program didn't reach this time, because its threads interleaved differently.
     pub missed: u64,
 }
 
-/// Runs a program again and again, and kills it.
+/// Runs a program repeatedly, and kills it each time.
 pub struct Harness {
     program: OsString,
     arguments: Vec<OsString>,
@@ -88,11 +88,12 @@ impl Harness {
         }
     }
 
-    /// Returns a harness for a test function of the running test program. That function should return at once
-    /// if [`directory`](crate::directory) is `None`, which is the case whenever the test runs by itself.
+    /// Returns a harness for a test function of the running test binary. That function should return
+    /// immediately if [`directory`](crate::directory) is `None`, which is the case whenever the test runs on
+    /// its own.
     ///
     /// # Panics
-    /// If the system doesn't know the path of the running program.
+    /// If the path of the running executable can't be determined.
     #[must_use]
     pub fn of_test(name: &str) -> Self {
         let program = std::env::current_exe().expect("the running test has a path");
@@ -105,15 +106,15 @@ impl Harness {
         Self { base: base.into(), ..self }
     }
 
-    /// Limits the passes at which the program is killed at each step. If it reaches a step more often, they
-    /// are spread evenly. The default is 100.
+    /// Limits how many times the program is killed at each step. If it reaches a step more often than that,
+    /// the kills are spread evenly. The default is 100.
     #[must_use]
     pub fn passes(self, most: u64) -> Self {
         Self { passes: most.max(1), ..self }
     }
 
-    /// Ignores syncs of files whose path contains this text. If the check still passes, it doesn't need these
-    /// syncs or isn't strict enough.
+    /// Ignores syncs of files whose path contains this string. If the check still passes, either these syncs
+    /// are unnecessary or the check isn't strict enough.
     #[must_use]
     pub fn without_syncs_of(self, path: impl Into<String>) -> Self {
         Self { ignored: Some(path.into()), ..self }
@@ -140,10 +141,10 @@ impl Harness {
     }
 
     /// Kills the program at every pass of every step. After each kill, everything that it hasn't synced is
-    /// undone, and `check` gets the rest.
+    /// undone, and `check` is called on what remains.
     ///
     /// # Errors
-    /// [`Error::Check`] with the first error of `check`; others if the program or the harness fails.
+    /// [`Error::Check`] with the first error from `check`; other errors if the program or the harness fails.
     pub fn every_kill(&self, mut check: impl FnMut(&Run) -> Result<(), String>) -> Result<Report, Error> {
         let mut report = Report::default();
         for (step, count) in self.steps()? {
@@ -159,7 +160,7 @@ impl Harness {
     /// same seed gives the same choices.
     ///
     /// # Errors
-    /// As [`every_kill`](Self::every_kill).
+    /// The same as [`every_kill`](Self::every_kill).
     pub fn random_kills(
         &self,
         seed: u64,
@@ -224,7 +225,7 @@ impl Harness {
             .map_err(Error::io("start", Path::new(&self.program)))?;
         let waited = self.wait(&mut child, scratch);
         if waited.is_err() {
-            // Both fail only if it has ended meanwhile.
+            // Both calls fail only if it has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -279,13 +280,13 @@ impl Scratch {
         Ok(Self { root, work, report, keeps: false.into() })
     }
 
-    /// Leaves the directories where they are, to be looked at.
+    /// Leaves the directories in place for inspection.
     fn keep(&self) -> &Path {
         self.keeps.set(true);
         &self.root
     }
 
-    /// Returns the complete lines of a report. A kill may have cut the last line.
+    /// Returns the complete lines of a report. A kill may have truncated the last line.
     fn lines(&self, name: &str) -> Result<Vec<String>, Error> {
         let path = self.report.join(name);
         match fs::read(&path) {
@@ -298,7 +299,7 @@ impl Scratch {
         }
     }
 
-    /// Changes while the program works: the bytes that it has reported.
+    /// Returns the number of bytes that the program has reported, which grows while it makes progress.
     fn progress(&self) -> u64 {
         let length = |name| fs::metadata(self.report.join(name)).map_or(0, |metadata| metadata.len());
         [STEPS, TOLD, LOG, OUTPUT].into_iter().map(length).sum()
@@ -308,7 +309,7 @@ impl Scratch {
         Error::Program { status: status.to_string(), output: self.output() }
     }
 
-    /// Returns the end of the program's output.
+    /// Returns the tail of the program's output.
     fn output(&self) -> String {
         let text = fs::read(self.report.join(OUTPUT)).unwrap_or_default();
         String::from_utf8_lossy(&text[text.len().saturating_sub(2000)..]).trim().to_owned()

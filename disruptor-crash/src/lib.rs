@@ -1,13 +1,13 @@
 //! Crash tests: kill a program at every step that it names, undo what it never synced, and check what is
 //! left.
 //!
-//! SIGKILL alone proves little about durability: written data stays in the system's page cache, so a test
-//! passes without a single `fsync`. This crate also undoes every write that no finished sync covers, as a
-//! power failure may.
+//! SIGKILL alone proves little about durability: written data stays in the page cache, so a test passes
+//! without a single `fsync`. This crate also undoes every write that no completed sync covers, as a power
+//! failure might.
 //!
 //! The program under test
 //! - names its steps with [`point`],
-//! - writes its files through [`disk`], or tells it what it is about to write,
+//! - writes its files through [`disk`], or announces its writes to that module,
 //! - reports with [`tell`] what it has promised to others.
 //!
 //! All three do nothing unless the program runs under a [`Harness`].

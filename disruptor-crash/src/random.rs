@@ -1,6 +1,6 @@
-//! A small generator of random numbers, so that a seed replays a run on every machine.
+//! A small random number generator, so that a seed reproduces a run on every machine.
 
-/// Returns numbers that look random and are the same for each seed (SplitMix64: Steele, Lea and Flood, 2014).
+/// Generates pseudorandom numbers that depend only on the seed (SplitMix64: Steele, Lea and Flood, 2014).
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 

@@ -11,7 +11,7 @@ use crate::harness::count;
 use crate::{Error, Kill, Steps};
 
 /// A running program that names its steps with [`point`](crate::point) and reports with
-/// [`tell`](crate::tell), under a harness of your own.
+/// [`tell`](crate::tell), under your own harness.
 #[derive(Debug)]
 pub struct Session {
     told: PathBuf,
@@ -21,8 +21,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Prepares a command, before it starts: the program works in `directory`, and dies at this step if it
-    /// is given one. Its reports go to the directory `report`, which no other program may use.
+    /// Prepares a command before it starts: the program works in `directory`, and dies at the given step, if
+    /// there is one. Its reports go to the directory `report`, which no other program may use.
     ///
     /// # Errors
     /// [`Error::Io`] if the directory for the reports can't be created.
@@ -39,7 +39,7 @@ impl Session {
         Ok(Self { told: report.join(TOLD), steps: report.join(STEPS), read: 0 })
     }
 
-    /// Returns the steps that the program has reached, if it was given none at which to die.
+    /// Returns the steps that the program has reached, if it was started without a step at which to die.
     ///
     /// # Errors
     /// [`Error::Io`] if it has recorded none.
@@ -48,7 +48,7 @@ impl Session {
         Ok(count(text.lines().map(str::to_owned)))
     }
 
-    /// Returns what the program has told since the last call. This also works after its death.
+    /// Returns what the program has reported since the last call. This also works after it has died.
     ///
     /// # Errors
     /// [`Error::Io`] if the reports can't be read.
@@ -60,7 +60,7 @@ impl Session {
         });
         match read {
             Ok(_) => {}
-            // It has told nothing yet.
+            // It has reported nothing yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(Error::io("read", &self.told)(error)),
         }

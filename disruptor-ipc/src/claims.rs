@@ -1,4 +1,5 @@
-//! Claims that dead producers have left in a stream that has ended. No new producer comes to end them.
+//! Claims that dead producers have left in a stream that has ended. No new producer will start and clean them
+//! up.
 
 use disruptor_runtime::processes::{self, Layout, Publication};
 
@@ -15,13 +16,14 @@ impl Claims {
         P::MULTI_PRODUCER.then_some(Self(processes::end_claims::<P>))
     }
 
-    /// Ends the claims, if the stream is closed. The watch of each process wakes its stages.
+    /// Ends the claims, if the stream is closed. Each process's watch thread wakes its own stages.
     ///
     /// # Safety
-    /// The ring was made for this pipeline. This process has locked the producer's seat, and has no producer.
+    /// The ring was created for this pipeline. This process has locked the producer's seat, and has no
+    /// producer.
     pub(crate) unsafe fn end(self, segment: &Segment) -> Result<(), Error> {
         let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
-        // SAFETY: the caller guarantees the same, and each seat but the producer's has a word.
+        // SAFETY: the caller upholds the same contract, and each seat but the producer's has a word.
         unsafe {
             self.0(memory.as_mut_ptr(), &segment.front.header().layout, segment.front.seats().len() - 1)
         };

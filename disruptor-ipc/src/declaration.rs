@@ -1,11 +1,11 @@
-//! A pipeline's declaration as the text that its ring's file contains: writing, reading and comparing it.
+//! Writes, reads and compares a pipeline's declaration, which is stored as text in its ring's file.
 
 use disruptor_runtime::__private::{Producers, Topology};
 use disruptor_runtime::processes::Layout;
 
 use crate::event::{Shape, Shareable};
 
-/// Returns everything that processes must agree on before they share a ring, in lines.
+/// Returns everything that processes must agree on before they share a ring, one item per line.
 pub(crate) fn declaration<E: Shareable>(topology: &Topology, layout: &Layout) -> String {
     let producers = match topology.producers {
         Producers::Single => "one producer",
@@ -23,8 +23,8 @@ pub(crate) fn declaration<E: Shareable>(topology: &Topology, layout: &Layout) ->
     lines.join("\n")
 }
 
-/// Returns the first lines of two declarations that differ. If an event or a field has the same type and
-/// another layout, these are the lines of the field in it that is the cause.
+/// Returns the first lines in which two declarations differ. If an event or a field has the same type but a
+/// different layout, returns the lines of the inner field that causes the difference.
 pub(crate) fn difference(there: &str, here: &str) -> Option<(String, String)> {
     let lines = |text| str::lines(text).chain(["nothing more"]);
     let mut lines = lines(there).zip(lines(here)).skip_while(|(there, here)| there == here);

@@ -1,4 +1,4 @@
-//! Errors, each with the process or the stage that it is about.
+//! Errors, each naming the process or the stage that it concerns.
 
 use std::fmt;
 use std::io;
@@ -16,7 +16,7 @@ pub(crate) const REMOVED: &str = "the ring's file was removed, so no process can
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No file can have this name.
+    /// The name isn't valid as a file name.
     #[error("a ring can't be called {name:?}: use 1 to 200 letters, digits, `-`, `_` and `.`")]
     Name {
         /// The name.
@@ -37,19 +37,19 @@ pub enum Error {
         /// The ring's name.
         ring: String,
     },
-    /// Another process has the producer or the stage.
+    /// Another process owns the producer or the stage.
     #[error("ring `{ring}`: {owner}; {}", how_to_get_part(.owner))]
     Owned {
         /// The ring's name.
         ring: String,
-        /// Who has it.
+        /// The owner.
         owner: Owner,
     },
-    /// The ring was made by a process with another declaration.
+    /// The ring was created by a process with a different declaration.
     #[error(
-        "ring `{ring}` was made with another declaration: there `{there}`, here `{here}`; build all \
-         processes from the same source, and end those of the old build; `Options::discard` or \
-         `disruptor ring clean` gives up the events that they leave"
+        "ring `{ring}` was created with a different declaration: it has `{there}`, but this process has \
+         `{here}`; build all processes from the same source, and stop those of the old build; \
+         `Options::discard` or `disruptor ring clean` discards the events that they leave behind"
     )]
     Differs {
         /// The ring's name.
@@ -61,8 +61,8 @@ pub enum Error {
     },
     /// The ring's stream has ended, and a stage hasn't handled the last events yet.
     #[error(
-        "ring `{ring}` has ended, but stage `{stage}` has {events} events left: wait for it, start its \
-         process again, or give them up with `Options::discard`"
+        "ring `{ring}` has ended, but stage `{stage}` has {events} events left: wait for it, restart its \
+         process, or discard the events with `Options::discard`"
     )]
     Unfinished {
         /// The ring's name.
@@ -86,11 +86,11 @@ pub enum Error {
         /// The names of all stages.
         known: Vec<String>,
     },
-    /// A worker of a shard has died, and may have left a field half written that not every pattern of bits
-    /// fits. Which events it had can't be told from those of the other workers.
+    /// A worker of a shard has died, and may have left a half-written field of a type for which not every bit
+    /// pattern is valid. Its events can't be told apart from the other workers' events.
     #[error(
         "ring `{ring}`: stage `{stage}` has several workers, and the one that died may have left `{field}` \
-         half written: let such a stage write only numbers, or give the ring up with `Options::discard`"
+         half written: let such a stage write only numbers, or discard the ring with `Options::discard`"
     )]
     HalfWritten {
         /// The ring's name.
@@ -121,27 +121,27 @@ pub enum Error {
     },
     /// Too many observers hold back the pipeline.
     #[error(
-        "tap `{ring}`: {most} observers hold back the pipeline already: end one of them, or let this one miss \
-         events"
+        "tap `{ring}`: {most} observers already hold back the pipeline, which is the maximum: stop one of \
+         them, or let this one miss events"
     )]
     TooManyObservers {
         /// The tap's name.
         ring: String,
-        /// How many can do so at a time.
+        /// The maximum number of such observers.
         most: usize,
     },
-    /// Some stages aren't there yet.
+    /// Some stages haven't attached yet.
     #[error("ring `{ring}` isn't ready after {waited:?}: {}", list(.missing))]
     NotReady {
         /// The ring's name.
         ring: String,
         /// How long the call waited.
         waited: Duration,
-        /// The stages that no living process runs.
+        /// The stages that no live process runs.
         missing: Vec<Missing>,
     },
-    /// The file isn't a ring, or a ring of another version.
-    #[error("{} is no ring of this version: {reason}", .file.display())]
+    /// The file isn't a ring, or is a ring of another version.
+    #[error("{} is not a ring of this version: {reason}", .file.display())]
     NotARing {
         /// The file.
         file: PathBuf,
@@ -150,46 +150,46 @@ pub enum Error {
     },
     /// The file belongs to another user.
     #[error(
-        "{} belongs to the user with id {user}: run as that user, choose another name or folder, or trust \
-         that user with `Options::trust_user`",
+        "{} belongs to the user with id {user}: run as that user, choose another name or directory, or \
+         trust that user with `Options::trust_user`",
         .file.display()
     )]
     OtherUser {
         /// The file.
         file: PathBuf,
-        /// The id of its user.
+        /// The id of the user who owns it.
         user: u32,
     },
     /// The pipeline's threads couldn't start.
     #[error(transparent)]
     Spawn(#[from] SpawnError),
-    /// The system refused something.
+    /// An OS call failed.
     #[error("ring `{ring}`: can't {action}: {source}")]
     System {
         /// The ring's name.
         ring: String,
-        /// What was refused.
+        /// The operation that failed.
         action: &'static str,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// A process, and what it has of a ring.
+/// A process, and the part of a ring (the producer or a stage) that it owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Owner {
     /// The stage, with the number of the worker for a shard: `work[2]`. `None` for the producer.
     pub stage: Option<String>,
-    /// The process that has it, or had it last; 0 if there was none.
+    /// The process that owns it, or owned it last; 0 if there was none.
     pub pid: u32,
-    /// Whether the process lives.
+    /// Whether the process is alive.
     pub status: Status,
     /// Whether no process can take this part, because the ring's file was removed.
     pub is_cut_off: bool,
 }
 
-/// What is known about a process that has a part of a ring.
+/// The status of a process that owns a part of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(
     feature = "testing",
@@ -198,29 +198,29 @@ pub struct Owner {
 )]
 #[non_exhaustive]
 pub enum Status {
-    /// No process has had this part yet.
+    /// No process has owned this part yet.
     Absent,
-    /// The process lives.
+    /// The process is alive.
     Alive,
-    /// The process lives, and a signal has stopped it.
+    /// The process is alive, but stopped by a signal.
     Stopped,
     /// The process has left the ring.
     Left,
     /// The process died without leaving the ring.
     Dead,
-    /// The process died, and the pipeline goes on without the stage.
+    /// The process died, and the pipeline continues without the stage.
     Skipped,
 }
 
 impl Status {
-    /// True if a living process has the part.
+    /// True if a live process owns the part.
     #[must_use]
     pub fn is_alive(self) -> bool {
         matches!(self, Self::Alive | Self::Stopped)
     }
 }
 
-/// A stage that no living process runs.
+/// A stage that no live process runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
     /// The stage.
@@ -229,8 +229,8 @@ pub struct Missing {
     pub pid: u32,
 }
 
-/// The process of a stage has died, and the pipeline has ended because of that. Find it as the cause of the
-/// pipeline's [`Failure`](disruptor_runtime::Failure), with `downcast_ref::<Died>()`.
+/// The pipeline has ended because a stage's process has died. This error is the cause of the pipeline's
+/// [`Failure`](disruptor_runtime::Failure); get it with `downcast_ref::<Died>()`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("its process {pid} has died")]
 pub struct Died {
@@ -264,13 +264,13 @@ impl fmt::Display for Missing {
     }
 }
 
-/// Returns the remedy for [`Error::Owned`].
+/// Returns the hint for [`Error::Owned`].
 fn how_to_get_part(owner: &Owner) -> &'static str {
     if owner.status.is_alive() {
-        "end that process first, or leave this part to it (`Elsewhere`, `Options::stages`)"
+        "stop that process first, or leave this part to it (`Elsewhere`, `Options::stages`)"
     } else {
-        "another process of the ring holds this part for now and may be stopped: let it continue or end it \
-         (`disruptor ring inspect` shows the processes), and try again"
+        "another process of the ring holds this part for now and may be stopped: resume it or kill it \
+         (`disruptor ring inspect` shows the processes), and retry"
     }
 }
 

@@ -32,9 +32,9 @@ use std::ptr;
 /// }
 /// ```
 ///
-/// Fields are numbers, `bool`, `char`, arrays, [`Text`](crate::Text), [`Bytes`](crate::Bytes), and other
-/// types that derive it. An enum needs a `#[repr(u8)]` or that of another integer, and may have fields. Types
-/// with pointers are refused, since an address means nothing to another process:
+/// Fields can be numbers, `bool`, `char`, arrays, [`Text`](crate::Text), [`Bytes`](crate::Bytes), and other
+/// types that derive it. An enum needs `#[repr(u8)]` or another integer `repr`, and may have fields. Types
+/// with pointers are rejected, because an address means nothing to another process:
 ///
 /// ```compile_fail,E0277
 /// #[derive(disruptor_ipc::Shareable)]
@@ -44,8 +44,9 @@ use std::ptr;
 /// ```
 ///
 /// # Safety
-/// A value is the same in each process that maps it at any address, and has no destructor. `describe` adds
-/// everything that processes must agree on. `is_valid` returns true only if the bytes are a value.
+/// A value means the same in every process, at whatever address it is mapped, and has no destructor.
+/// `describe` adds everything that processes must agree on. `is_valid` returns true only if the bytes are a
+/// valid value.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between processes",
     label = "this may have a pointer, or a layout that other processes cannot check",
@@ -53,26 +54,26 @@ use std::ptr;
             structs and enums of your own, also in place of tuples and `Option`"
 )]
 pub unsafe trait Shareable: Sized + Send + Sync + 'static {
-    /// Returns true if every pattern of bits is a value, in one `field` or in all.
+    /// Returns true if every bit pattern is valid, for one `field` or for all.
     fn takes_any_bits(field: Option<&str>) -> bool;
 
-    /// Adds the layout of a value called `name`, which lies `at` this number of bytes in the event.
+    /// Adds the layout of a value called `name`, at the byte offset `at` in the event.
     fn describe(shape: &mut Shape, name: &str, at: usize);
 
-    /// Returns true if the bytes are a value.
+    /// Returns true if the bytes are a valid value.
     ///
     /// # Safety
     /// The bytes can be read, and nobody writes them.
     unsafe fn is_valid(place: *const Self) -> bool;
 
-    /// Replaces what isn't valid by what `fresh` has: in one `field`, or in all. A process that has died may
-    /// have left a value half written.
+    /// Replaces invalid data with the data from `fresh`, in one `field` or in all. A process that has died
+    /// may have left a value half written.
     ///
     /// # Safety
-    /// `fresh` is a value. Nobody else uses the field at `place`.
+    /// `fresh` is a valid value. Nobody else uses the field at `place`.
     unsafe fn repair(place: *mut Self, field: Option<&str>, fresh: *const Self) {
         let _ = field;
-        // SAFETY: the caller guarantees the same. There is no destructor that would have to run.
+        // SAFETY: the caller upholds the same contract. There is no destructor that would have to run.
         unsafe {
             if !Self::is_valid(place) {
                 ptr::copy_nonoverlapping(fresh, place, 1);
@@ -130,7 +131,7 @@ impl Shape {
 
 macro_rules! numbers {
     ($($number:ident)*) => {$(
-        // SAFETY: a number is the same at each address, and each pattern of bits is one.
+        // SAFETY: a number is the same at any address, and every bit pattern is valid.
         unsafe impl Shareable for $number {
             fn takes_any_bits(_: Option<&str>) -> bool {
                 true
@@ -151,7 +152,7 @@ numbers!(u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64);
 
 macro_rules! checked {
     ($($kind:ident as $bits:ident: $check:expr;)*) => {$(
-        // SAFETY: it has no pointer, and `check` knows its values.
+        // SAFETY: it has no pointer, and `check` recognises its valid values.
         unsafe impl Shareable for $kind {
             fn takes_any_bits(_: Option<&str>) -> bool {
                 false
@@ -199,7 +200,7 @@ unsafe impl Shareable for () {
     }
 }
 
-// SAFETY: the elements lie one after the other, and each is checked.
+// SAFETY: the elements are contiguous, and each is checked.
 unsafe impl<T: Shareable, const N: usize> Shareable for [T; N] {
     fn takes_any_bits(_: Option<&str>) -> bool {
         T::takes_any_bits(None)
@@ -250,7 +251,7 @@ mod tests {
         }
     }
 
-    /// Writes these bytes over a value's, and says whether they are a value.
+    /// Overwrites a value with these bytes, and returns whether the result is valid.
     fn is_valid_with<T: Shareable>(mut value: T, at: usize, bytes: &[u8]) -> bool {
         let place = &raw mut value;
         assert!(at + bytes.len() <= size_of::<T>());

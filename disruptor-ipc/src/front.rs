@@ -1,5 +1,5 @@
-//! The front of a ring's file: what the ring was made for, and which processes use it. The pipeline's shared
-//! memory comes after it.
+//! The front of a ring's file: what the ring was created for, and which processes use it. The pipeline's
+//! shared memory follows it.
 
 use std::cell::UnsafeCell;
 use std::fs::File;
@@ -23,7 +23,7 @@ const MAGIC: [u8; 8] = *b"disrupt\n";
 /// The notes begin with a count that a producer may write often, so they share no cache line with the marks.
 const NOTES_ALIGN: usize = 128;
 
-/// The state of a ring, which only ever rises.
+/// The state of a ring, which only ever increases.
 pub(crate) const CLOSING: u32 = 1;
 pub(crate) const HALTED: u32 = 2;
 
@@ -43,7 +43,7 @@ pub(crate) struct Header {
     pub(crate) front_bytes: usize,
     pub(crate) layout: Layout,
     pub(crate) slots: usize,
-    /// Rises with everything that other processes should look at.
+    /// Incremented whenever something changes that other processes should check.
     pub(crate) news: Futex,
     pub(crate) state: AtomicU32,
     failure: Failure,
@@ -57,7 +57,7 @@ struct Failure {
     text: UnsafeCell<Written>,
 }
 
-/// Marks a complete failure. Rings of version 1 may also have 1 there, for one that is half written.
+/// Marks a complete failure record. Rings of version 1 may also have the value 1, for a half-written record.
 const WRITTEN: u32 = 2;
 
 #[repr(C)]
@@ -71,8 +71,8 @@ struct Written {
     cause: Text<1024>,
 }
 
-/// A part of the ring that one process at a time can have. The lock on the byte with its number says whether
-/// that process lives.
+/// A part of the ring that one process at a time can own. The lock on the byte with the seat's number shows
+/// whether that process is alive.
 #[repr(C)]
 pub(crate) struct Seat {
     /// The process that has the seat, or had it last.
@@ -81,7 +81,7 @@ pub(crate) struct Seat {
     pub(crate) state: AtomicU32,
     /// An [`OnDeath`].
     pub(crate) on_death: AtomicU32,
-    /// Not 0 if a process wants the seat that another one keeps for a dead process.
+    /// Nonzero if a process wants a seat that another process is holding on behalf of a dead one.
     pub(crate) wanted: AtomicU32,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum SeatState {
 
 impl Seat {
     pub(crate) fn state(&self) -> SeatState {
-        // Acquire: pairs with `set`, so that the process's number is there.
+        // Acquire: pairs with `set`, so that the process id is visible.
         match self.state.load(Ordering::Acquire) {
             0 => SeatState::Absent,
             1 => SeatState::Taken,
@@ -121,7 +121,7 @@ impl Seat {
     }
 }
 
-/// What the memory behind the front contains.
+/// What the memory after the front contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum Kind {
@@ -132,8 +132,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The format of new files. Raise it whenever their layout, that of the runtime's words, or the meaning
-    /// of their locks changes. `docs/library/processes.md` lists the versions.
+    /// The format version of new files. Increment it whenever their layout, the layout of the runtime's
+    /// words, or the meaning of their locks changes. `docs/library/processes.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
             Self::Ring => 2,
@@ -147,7 +147,7 @@ impl Kind {
     }
 }
 
-/// What a new ring is made for.
+/// The parameters of a new ring.
 pub(crate) struct Parts<'a> {
     pub(crate) kind: Kind,
     pub(crate) text: &'a str,
@@ -168,7 +168,7 @@ impl<'a> Parts<'a> {
 pub(crate) struct Front(MmapRaw);
 
 impl Front {
-    /// Writes the front of an empty file, which gets the size of the whole ring.
+    /// Writes the front of an empty file, and extends the file to the size of the whole ring.
     pub(crate) fn create(file: &File, parts: &Parts<'_>) -> io::Result<Self> {
         let notes = parts.kind.notes(parts.kind.version(), parts.seats - 1);
         let end = end_of_front(parts.seats, parts.text.len(), parts.layout.mark_words, notes);
@@ -178,7 +178,7 @@ impl Front {
         let place = map.as_mut_ptr();
         let nonce = RandomState::new().hash_one(SystemTime::now()) as u32;
         // SAFETY: the mapping has room for the header, the seats and the text, and nobody else knows the
-        // file. The file is zeroed, which is a value of each field that isn't written here.
+        // file. The file is zeroed, which is a valid value for each field that isn't written here.
         unsafe {
             let header = place.cast::<Header>();
             (&raw mut (*header).magic).write(MAGIC);
@@ -221,15 +221,13 @@ impl Front {
             )
         };
         if magic != MAGIC {
-            return Ok(Err("it doesn't begin like one"));
+            return Ok(Err("its magic number is wrong"));
         }
         if found != kind as u32 {
-            return Ok(Err("it is the other of a ring and a tap"));
+            return Ok(Err("rings and taps are different kinds of file"));
         }
         if !(1..=kind.version()).contains(&version) {
-            return Ok(Err(
-                "another version of disruptor-ipc has made it; use the same one, or remove the file",
-            ));
+            return Ok(Err("another disruptor-ipc version created it; use that version, or remove the file"));
         }
         let needed =
             end_of_front(seats, text.min(length), marks, kind.notes(version, seats.saturating_sub(1)));
@@ -238,11 +236,15 @@ impl Front {
             return Ok(Err("its size is wrong"));
         }
         let this = Self(MmapOptions::new().len(front).map_raw(file)?);
-        Ok(if str::from_utf8(this.text_bytes()).is_ok() { Ok(this) } else { Err("its text is damaged") })
+        Ok(if str::from_utf8(this.text_bytes()).is_ok() {
+            Ok(this)
+        } else {
+            Err("its declaration is damaged")
+        })
     }
 
     pub(crate) fn header(&self) -> &Header {
-        // SAFETY: the mapping is that long, and begins with a header. What changes in it are atomics.
+        // SAFETY: the mapping is that long, and begins with a header. Its only mutable fields are atomics.
         unsafe { &*self.0.as_ptr().cast::<Header>() }
     }
 
@@ -251,8 +253,8 @@ impl Front {
         self.header().version == self.kind().version()
     }
 
-    /// True if this version of the crate can use the memory after the front. Taps of version 1 have other
-    /// slots.
+    /// True if this version of the crate can use the memory after the front. Taps of version 1 have a
+    /// different slot layout.
     pub(crate) fn is_usable(&self) -> bool {
         self.kind() == Kind::Ring || self.header().version > 1
     }
@@ -261,7 +263,7 @@ impl Front {
         if self.header().kind == Kind::Tap as u32 { Kind::Tap } else { Kind::Ring }
     }
 
-    /// The seats: first that of the producer, then one for each progress word.
+    /// The seats: first the producer's, then one for each progress word.
     pub(crate) fn seats(&self) -> &[Seat] {
         // SAFETY: the seats follow the header, and consist of atomics.
         unsafe {
@@ -270,7 +272,7 @@ impl Front {
         }
     }
 
-    /// The declaration that the ring was made for.
+    /// The declaration that the ring was created for.
     pub(crate) fn text(&self) -> &str {
         // `open` has checked it.
         str::from_utf8(self.text_bytes()).unwrap_or_default()
@@ -302,8 +304,8 @@ impl Front {
         unsafe { slice::from_raw_parts(self.0.as_ptr().add(at).cast(), notes) }
     }
 
-    /// Writes down a failure, unless there is one. `died` is the process that has died, or 0. Returns true if
-    /// this was the first. If the caller dies meanwhile, the next one writes its own.
+    /// Records a failure, unless one is already recorded. `died` is the process that has died, or 0. Returns
+    /// true if this was the first failure. If the caller dies meanwhile, the next caller writes its own.
     ///
     /// # Safety
     /// No other thread of any process calls this at the same time.
@@ -371,8 +373,8 @@ fn end_of_front(seats: usize, text: usize, marks: usize, notes: usize) -> Option
     notes_at.checked_add(notes * size_of::<u64>())
 }
 
-/// Gives a file this size, and the memory for it: a write to the mapping would otherwise kill the process
-/// once the file system is full.
+/// Extends a file to this size and allocates its memory. Otherwise a write to the mapping would kill the
+/// process once the file system is full.
 fn allocate(file: &File, bytes: usize) -> io::Result<()> {
     use std::os::fd::AsRawFd;
     // SAFETY: the descriptor is open.
@@ -422,9 +424,11 @@ mod tests {
         let reason = |file: &File| Front::open(file, Kind::Ring).expect("it opens").err();
         let parts = Parts { kind: Kind::Ring, text: "pipeline orders", seats: 2, slots: 8, layout: LAYOUT };
         assert_eq!(reason(&file()), Some("it is too short"));
-        for (at, byte, said) in
-            [(0, 7, "it doesn't begin like one"), (8, 9, "another version"), (16, 200, "its size")]
-        {
+        for (at, byte, said) in [
+            (0, 7, "its magic number is wrong"),
+            (8, 9, "another disruptor-ipc version"),
+            (16, 200, "its size"),
+        ] {
             let file = file();
             drop(Front::create(&file, &parts).expect("there is room"));
             assert_eq!(reason(&file), None);

@@ -1,4 +1,4 @@
-//! Missed deadlines, with the processes that were in the way.
+//! Missed deadlines, with the processes that caused them.
 
 use std::error::Error;
 use std::fmt;
@@ -11,14 +11,14 @@ use crate::error::{Owner, REMOVED, Status};
 use crate::ring::Ring;
 use crate::segment::PRODUCER;
 
-/// The error of a call with a deadline, and the processes that were in its way: see [`Ring::explain`].
+/// The error of a call with a deadline, and the processes that held it up: see [`Ring::explain`].
 #[derive(Clone, Debug)]
 pub struct Late<E> {
     /// The ring's name.
     pub ring: String,
-    /// The processes that the call has waited for. Empty if it has failed for another reason.
+    /// The processes that the call was waiting for. Empty if it failed for another reason.
     pub waits_for: Vec<Owner>,
-    /// What the call has returned. After a join, this still has the pipeline.
+    /// The error that the call returned. After a join, it still contains the pipeline.
     pub error: E,
 }
 
@@ -27,7 +27,7 @@ pub trait Timed: Error {
     /// True if the call waits for the producer, too, and not only for stages.
     const JOINS: bool;
 
-    /// How long the call has waited, if it gave up because of that.
+    /// How long the call waited, if it timed out.
     fn waited(&self) -> Option<Duration>;
 }
 
@@ -56,7 +56,7 @@ impl<H> Timed for JoinError<H> {
 }
 
 impl Ring {
-    /// Adds to the error of a call with a deadline which processes were in its way.
+    /// Takes the error of a call with a deadline, and adds the processes that held the call up.
     ///
     /// ```no_run
     /// # use disruptor_ipc::{Elsewhere, Processes, Ring, Shareable};
@@ -78,12 +78,12 @@ impl Ring {
         Late { ring: self.name().to_owned(), waits_for, error }
     }
 
-    /// Returns what the pipeline waits for: the stages that have events to handle and no running process, and
-    /// the slowest of the others. If no stage has events, that is the producer. If the pipeline has ended,
-    /// nobody is left.
+    /// Returns what the pipeline is waiting for: the stages that have a backlog and no running process, and
+    /// the slowest of the others. If no stage has a backlog, returns the producer. If the pipeline has ended,
+    /// returns nothing.
     #[must_use]
     pub fn waits_for(&self) -> Vec<Owner> {
-        // Reads the producer first, and then the stages in their order, so that none seems late that isn't.
+        // Reads the producer first, and then the stages in order, so that no stage wrongly appears to lag.
         let snapshot = self.snapshot();
         let is_closed = snapshot.state != StateSnapshot::Running;
         let words =
@@ -120,15 +120,15 @@ impl<E: Timed> fmt::Display for Late<E> {
         };
         write!(f, "waited {waited:?} for ring `{}`: ", self.ring)?;
         for (index, owner) in self.waits_for.iter().enumerate() {
-            let remedy = match (owner.status, &owner.stage) {
+            let hint = match (owner.status, &owner.stage) {
                 _ if owner.is_cut_off => REMOVED,
                 (Status::Absent, _) => "start it",
                 (Status::Left | Status::Dead, _) => "start it again",
-                (Status::Stopped, _) => "let it go on (`kill -CONT`)",
+                (Status::Stopped, _) => "resume it (`kill -CONT`)",
                 (Status::Alive | Status::Skipped, Some(_)) => "it is the slowest",
                 (Status::Alive | Status::Skipped, None) => "drop it there to end the stream",
             };
-            write!(f, "{}{owner}: {remedy}", if index > 0 { "; " } else { "" })?;
+            write!(f, "{}{owner}: {hint}", if index > 0 { "; " } else { "" })?;
         }
         Ok(())
     }
@@ -136,7 +136,7 @@ impl<E: Timed> fmt::Display for Late<E> {
 
 impl<E: Timed> Error for Late<E> {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
-        // The message contains that of the error.
+        // The message already includes the inner error's message.
         self.error.source()
     }
 }

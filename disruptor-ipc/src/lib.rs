@@ -1,7 +1,7 @@
-//! Runs the stages of one pipeline in several processes of a machine. The ring lies in shared memory, and the
-//! stages run the same loops as in one process.
+//! Runs the stages of one pipeline in several processes on one machine. The ring is in shared memory, and the
+//! stages run the same loops as in a single process.
 //!
-//! The processes share a declaration. Each says which stages it runs: those that it gives a handler, and not
+//! The processes share a declaration. Each process runs the stages to which it gives a handler rather than
 //! [`Elsewhere`].
 //!
 //! ```no_run

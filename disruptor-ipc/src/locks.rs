@@ -1,38 +1,38 @@
-//! Locks on single bytes of a ring's file. They show which process has a part of the ring, and guard the
-//! ring's name and its failure.
+//! Locks on single bytes of a ring's file. They show which process owns each part of the ring, and guard the
+//! ring's name and its failure record.
 //!
-//! They belong to the open file (`F_OFD_SETLK`, see `fcntl(2)`), so the system releases them when the process
-//! ends in any way, also while it is a zombie. A process that is only stopped keeps them.
+//! They belong to the open file (`F_OFD_SETLK`, see `fcntl(2)`), so the kernel releases them however the
+//! process ends, even while it is still a zombie. A process that is only stopped keeps them.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// The byte that every process with the ring has locked for reading.
+/// The byte on which every process that uses the ring holds a read lock.
 pub(crate) const MEMBERS: usize = 1 << 30;
 /// The byte that a process locks while it changes what the ring's name refers to.
 pub(crate) const NAME: usize = MEMBERS + 1;
-/// The byte that a process locks while it writes down a failure.
+/// The byte that a process locks while it records a failure.
 pub(crate) const FAILURE: usize = MEMBERS + 2;
 
-/// Locks a byte for this process alone. Returns false if another one has locked it.
+/// Takes an exclusive lock on a byte. Returns false if another process has locked it.
 pub(crate) fn lock(file: &File, byte: usize) -> io::Result<bool> {
     set(file, byte, libc::F_WRLCK)
 }
 
-/// Locks a byte together with others that do the same. Returns false if somebody else has locked it alone.
-/// A lock that this process has alone becomes a shared one, without a gap.
+/// Takes a shared lock on a byte. Returns false if another process holds an exclusive lock. An exclusive lock
+/// held by this process is downgraded atomically.
 pub(crate) fn share(file: &File, byte: usize) -> io::Result<bool> {
     set(file, byte, libc::F_RDLCK)
 }
 
 /// Releases a byte.
 pub(crate) fn release(file: &File, byte: usize) {
-    // The system refuses this for no open file.
+    // This never fails for an open file.
     let _ = set(file, byte, libc::F_UNLCK);
 }
 
-/// How somebody has locked a byte.
+/// The kind of lock held on a byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lock {
     /// By [`lock`].
@@ -41,7 +41,7 @@ pub(crate) enum Lock {
     Shared,
 }
 
-/// Returns how somebody else has locked the byte, if anybody has.
+/// Returns the kind of lock that another process holds on the byte, if any.
 pub(crate) fn held(file: &File, byte: usize) -> io::Result<Option<Lock>> {
     let mut range = range(byte, libc::F_WRLCK);
     call(file, libc::F_OFD_GETLK, &mut range)?;
@@ -72,7 +72,7 @@ fn range(byte: usize, kind: libc::c_int) -> libc::flock {
 }
 
 fn call(file: &File, command: libc::c_int, range: &mut libc::flock) -> io::Result<()> {
-    // SAFETY: the descriptor is open, and the system reads and writes only this range.
+    // SAFETY: the descriptor is open, and the kernel reads and writes only this range.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut *range) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),

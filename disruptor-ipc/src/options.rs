@@ -1,18 +1,19 @@
-//! Where a ring lies, and what a process does with it.
+//! Where a ring is stored, and what a process does with it.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What happens when the process of a stage, or that of the producer, dies.
+/// What happens when the process of a stage or of the producer dies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u32)]
 pub enum OnDeath {
-    /// The pipeline waits until a process runs the stage again. The stage then goes on where it was, and gets
-    /// up to a batch of events a second time.
+    /// The pipeline waits until a process runs the stage again. The stage then resumes where it was, and up
+    /// to one batch of events is redelivered.
     #[default]
     Hold = 0,
-    /// The pipeline goes on without the stage, and holds nothing back for it. When a process runs it again,
-    /// it gets the events from then on. For the producer this is the same as [`Hold`](Self::Hold).
+    /// The pipeline continues without the stage, and keeps no events for it. When a process runs the stage
+    /// again, it gets the events from that point on. For the producer this is the same as
+    /// [`Hold`](Self::Hold).
     ///
     /// Only a stage that doesn't write to events can be skipped. A skipped filter lets every event pass.
     Skip = 1,
@@ -36,15 +37,15 @@ pub struct Options {
     pub(crate) group: Option<u32>,
 }
 
-/// Where rings lie unless a program says otherwise: a file system in memory.
-pub(crate) const FOLDER: &str = "/dev/shm";
+/// The default directory for rings: an in-memory file system.
+pub(crate) const DEFAULT_DIRECTORY: &str = "/dev/shm";
 
 impl Options {
     /// Uses the ring with this name: letters, digits, `-`, `_` and `.`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
-            folder: FOLDER.into(),
+            folder: DEFAULT_DIRECTORY.into(),
             stages: None,
             wait: None,
             on_death: Vec::new(),
@@ -56,22 +57,22 @@ impl Options {
         }
     }
 
-    /// Keeps the ring's file in this folder instead of `/dev/shm`. It must be in a file system in memory
-    /// (tmpfs); otherwise the system also writes the ring to a disk.
+    /// Keeps the ring's file in this directory instead of `/dev/shm`. It must be on an in-memory file system
+    /// (tmpfs); otherwise the kernel also writes the ring to disk.
     pub fn folder(mut self, folder: impl Into<PathBuf>) -> Self {
         self.folder = folder.into();
         self
     }
 
-    /// Runs only the stages with these names here, whatever handlers the others have. So one program can play
-    /// every part. Without this, the process runs all stages whose handler isn't
+    /// Runs only the stages with these names in this process, whatever handlers the others have, so that one
+    /// program can take any role. By default, the process runs all stages whose handler isn't
     /// [`Elsewhere`](crate::Elsewhere).
     pub fn stages<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.stages = Some(names.into_iter().map(Into::into).collect());
         self
     }
 
-    /// Lets `attach` wait this long for the ring to be created, and an observer for its tap.
+    /// Sets how long `attach` waits for the ring to be created, and how long an observer waits for its tap.
     pub fn wait(mut self, limit: Duration) -> Self {
         self.wait = Some(limit);
         self
@@ -95,29 +96,28 @@ impl Options {
         self
     }
 
-    /// Lets `create` replace a ring that dead processes have left, even if it has events that no stage has
-    /// handled.
+    /// Lets `create` replace a ring that dead processes have left behind, even if it has unhandled events.
     pub fn discard(mut self) -> Self {
         self.discard = true;
         self
     }
 
-    /// Also uses a ring or tap whose file belongs to the user with this id, and not only one of this
-    /// process's user or of root. That user can then make this process do anything.
+    /// Also accepts a ring or tap whose file is owned by the user with this id. By default, the owner must be
+    /// this process's user or root. A trusted user can make this process do anything.
     pub fn trust_user(mut self, id: u32) -> Self {
         self.users.push(id);
         self
     }
 
-    /// Sets the permissions of a new ring's or tap's file, whatever the umask is. The default is `0o600`;
-    /// `0o660` lets the [group](Self::group) use it. Every process needs to read and write it, and can then
-    /// make the others do anything.
+    /// Sets the permissions of a new ring's or tap's file, regardless of the umask. The default is `0o600`;
+    /// `0o660` lets the [group](Self::group) use it. Every process needs read and write access, which lets it
+    /// make the other processes do anything.
     pub fn mode(mut self, mode: u32) -> Self {
         self.mode = mode;
         self
     }
 
-    /// Gives a new ring's or tap's file to the group with this id, of which this process must be a member.
+    /// Sets the group of a new ring's or tap's file. This process must be a member of that group.
     pub fn group(mut self, id: u32) -> Self {
         self.group = Some(id);
         self

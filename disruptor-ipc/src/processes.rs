@@ -10,49 +10,51 @@ use crate::options::Options;
 
 /// Starts a declared pipeline whose stages run in several processes.
 ///
-/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Waits, shards,
-/// fused stages, error policies and `Running` work as in one process.
+/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Wait strategies,
+/// shards, fused stages, error policies and `Running` work as in a single process.
 pub trait Processes: Sized {
     /// The type of the events.
-    // The methods require `Shareable`, not the trait: only then does rustc show that trait's advice.
+    // The `Shareable` bound is on the methods rather than the trait, because only then does rustc show that
+    // trait's hint.
     type Event;
-    /// The producer. That of a named pipeline `Orders` is also called `OrdersProducer`.
+    /// The producer. For a named pipeline `Orders`, this is also called `OrdersProducer`.
     type Producer;
     /// The handlers, which a join returns.
     type Handlers;
-    /// The pollers. Those of a named pipeline `Orders` are also called `OrdersPollers`.
+    /// The pollers. For a named pipeline `Orders`, this is also called `OrdersPollers`.
     type Pollers;
 
     /// Creates the ring, starts the stages of this process, and returns the producer.
     ///
-    /// If processes have died and left the ring, this goes on behind the last published event, and the stages
-    /// get what they haven't handled. A ring whose stream has ended is replaced by a new one.
+    /// If dead processes have left the ring behind, this resumes after the last published event, and the
+    /// stages get the events that they haven't handled. A ring whose stream has ended is replaced with a new
+    /// one.
     ///
-    /// When the producer is dropped, the stream ends for all processes. When a process dies or calls
-    /// `std::process::exit`, it doesn't. A join waits for the stages of all processes.
+    /// Dropping the producer ends the stream for all processes. A process that dies or calls
+    /// `std::process::exit` doesn't end it. A join waits for the stages of all processes.
     ///
     /// # Errors
-    /// [`Error::Owned`] if a living process has the producer or one of the stages, and others.
+    /// [`Error::Owned`] if a live process owns the producer or one of the stages, among other errors.
     fn create(self, ring: impl Into<Options>) -> Result<(Self::Producer, Running<Self::Handlers>), Error>
     where
         Self::Event: Shareable;
 
     /// Starts the stages of this process on a ring that another process has created. A stage whose process
-    /// has died goes on where it was, and gets up to a batch of events a second time.
+    /// has died resumes where it was, and up to one batch of events is redelivered.
     ///
-    /// Dropping the `Running` ends nothing: the stages run until the stream ends, or the process does.
+    /// Dropping the `Running` stops nothing: the stages run until the stream ends or the process exits.
     ///
     /// # Errors
-    /// [`Error::NoRing`] if there is no such ring, [`Error::Owned`] if a living process has one of the
-    /// stages, [`Error::Differs`] if the processes don't share a declaration, and others.
+    /// [`Error::NoRing`] if there is no such ring, [`Error::Owned`] if a live process owns one of the stages,
+    /// and [`Error::Differs`] if the processes have different declarations, among other errors.
     fn attach(self, ring: impl Into<Options>) -> Result<Running<Self::Handlers>, Error>
     where
         Self::Event: Shareable;
 
-    /// Does the same as [`create`](Self::create), and takes the pollers for this process. With the other
-    /// methods, they are left to other processes.
+    /// Like [`create`](Self::create), but also takes the pollers for this process. `create` and `attach`
+    /// leave them to other processes.
     ///
-    /// If [`Options::stages`] chooses stages, the others' pollers return errors.
+    /// If [`Options::stages`] selects stages, the pollers of all other stages return errors.
     ///
     /// # Errors
     /// Like [`create`](Self::create).
@@ -60,10 +62,10 @@ pub trait Processes: Sized {
     where
         Self::Event: Shareable;
 
-    /// Does the same as [`attach`](Self::attach), and takes the pollers for this process.
+    /// Like [`attach`](Self::attach), but also takes the pollers for this process.
     ///
-    /// With a ring for each of several producer processes, one thread can read them all with
-    /// [`Poller::poll_all_within`](disruptor_runtime::Poller::poll_all_within). Each producer's events come
+    /// If each of several producer processes has its own ring, one thread can read them all with
+    /// [`Poller::poll_all_within`](disruptor_runtime::Poller::poll_all_within). Each producer's events arrive
     /// in order.
     ///
     /// # Errors

@@ -11,10 +11,10 @@ use disruptor_runtime::{Sequence, Snapshot, StateSnapshot};
 use crate::declaration::stages;
 use crate::error::{Error, Missing, Owner, Status};
 use crate::front::Kind;
-use crate::options::{FOLDER, Options};
+use crate::options::{DEFAULT_DIRECTORY, Options};
 use crate::segment::{PREFIX, Segment, names};
 
-/// A ring as seen from outside: who uses it, how far its stages are, and whether it can go.
+/// A ring as seen from outside: who uses it, the positions of its stages, and whether it can be removed.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -31,7 +31,7 @@ pub struct Ring {
     memory: Memory,
 }
 
-/// The pipeline's memory, mapped to be read.
+/// The pipeline's memory, mapped read-only.
 struct Memory(memmap2::MmapRaw);
 
 impl Ring {
@@ -65,10 +65,10 @@ impl Ring {
 
     /// Returns the names of all rings in `/dev/shm`, in order.
     pub fn list() -> std::io::Result<Vec<String>> {
-        Self::list_in(FOLDER)
+        Self::list_in(DEFAULT_DIRECTORY)
     }
 
-    /// Returns the names of all rings in this folder, in order.
+    /// Returns the names of all rings in this directory, in order.
     pub fn list_in(folder: impl AsRef<Path>) -> std::io::Result<Vec<String>> {
         names(folder.as_ref(), PREFIX)
     }
@@ -79,13 +79,13 @@ impl Ring {
         &self.segment.name
     }
 
-    /// The declaration that the ring was made for: the ring, the stages, and the fields of an event.
+    /// The declaration that the ring was created for: the ring, the stages, and the fields of an event.
     #[must_use]
     pub fn declaration(&self) -> &str {
         self.segment.front.text()
     }
 
-    /// Returns how far each stage is, with its counters. This costs the stages nothing.
+    /// Returns each stage's position and counters. This costs the stages nothing.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let (front, header) = (&self.segment.front, self.segment.front.header());
@@ -103,32 +103,32 @@ impl Ring {
         }
     }
 
-    /// Returns how far the stage with this progress word is, and whether it has ended.
+    /// Returns the position of the stage with this progress word, and whether it has ended.
     pub(crate) fn position(&self, word: usize) -> (Sequence, bool) {
         let header = self.segment.front.header();
         // SAFETY: as in `snapshot`, and each stage has its word.
         unsafe { processes::stage(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, word) }
     }
 
-    /// Whether the ring's file was removed before its stream ended. The processes that have the ring go on,
-    /// but no other one can attach, and none can be restarted.
+    /// Whether the ring's file was removed before its stream ended. The processes that already use the ring
+    /// continue, but no other process can attach, and none can be restarted.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        // In this order, since the last stage removes the file after it has ended.
+        // Checked in this order, because the last stage removes the file after it has ended.
         !self.segment.has_name() && !self.has_ended()
     }
 
-    /// Returns the process of the producer, and then that of each stage.
+    /// Returns the producer's process, followed by each stage's process.
     #[must_use]
     pub fn owners(&self) -> Vec<Owner> {
         (0..self.segment.front.seats().len()).map(|seat| self.segment.owner(seat)).collect()
     }
 
-    /// Waits until a process runs each stage that the pipeline needs: all but those that are skipped or have
-    /// ended. Call it before the first event, if no event may wait for a stage that isn't there.
+    /// Waits until a process is running each stage that the pipeline needs: all stages that aren't skipped
+    /// and haven't ended. Call it before the first event if events must never wait for a missing stage.
     ///
     /// # Errors
-    /// [`Error::NotReady`] with the missing stages, if the limit has passed first; [`Error::Removed`].
+    /// [`Error::NotReady`] with the missing stages on timeout; [`Error::Removed`].
     pub fn wait_ready(&self, limit: Duration) -> Result<(), Error> {
         self.wait_for_owners(limit, |word, owner| owner.status != Status::Skipped && !self.position(word).1)
     }
@@ -136,8 +136,7 @@ impl Ring {
     /// Waits until a process runs each of these stages. Events for the others wait in the ring.
     ///
     /// # Errors
-    /// [`Error::NotReady`] with the missing stages, if the limit has passed first; [`Error::NoStage`] for an
-    /// unknown name.
+    /// [`Error::NotReady`] with the missing stages on timeout; [`Error::NoStage`] for an unknown name.
     pub fn wait_ready_for(&self, required: &[&str], limit: Duration) -> Result<(), Error> {
         let known: Vec<_> = stages(self.declaration()).map(|(stage, _)| stage.to_owned()).collect();
         if let Some(stage) = required.iter().find(|stage| !known.iter().any(|known| known == *stage)) {
@@ -146,8 +145,7 @@ impl Ring {
         self.wait_for_owners(limit, |word, _| required.contains(&self.segment.stage(word).0))
     }
 
-    /// Waits until each required stage has a living process. `is_required` gets a progress word and its
-    /// owner.
+    /// Waits until each required stage has a live process. `is_required` gets a progress word and its owner.
     fn wait_for_owners(
         &self,
         limit: Duration,
@@ -172,11 +170,11 @@ impl Ring {
             if left.is_zero() {
                 return Err(Error::NotReady { ring: self.segment.name.clone(), waited: limit, missing });
             }
-            news.sleep(seen, Some(left.min(crate::watch::PERIOD)));
+            news.sleep(seen, Some(left.min(crate::watch::LIVENESS_CHECK_INTERVAL)));
         }
     }
 
-    /// Removes the ring if no process has a part of it. Events that no stage has handled are lost.
+    /// Removes the ring if no process owns a part of it. Unhandled events are lost.
     ///
     /// # Errors
     /// [`Error::Owned`] with a process that still has a part.
@@ -184,14 +182,14 @@ impl Ring {
         self.segment.unlink_if_unused()
     }
 
-    /// Returns the first stage that hasn't handled everything, with the number of its events.
+    /// Returns the first stage that has unhandled events, and their number.
     pub(crate) fn unhandled(&self) -> Option<(String, usize)> {
         let stages = self.snapshot().stages;
         stages.into_iter().find(|stage| stage.backlog > 0).map(|stage| (stage.stage, stage.backlog))
     }
 
-    /// True if the stream has ended without events for the stages that never came, and no process is left
-    /// that could wait for them.
+    /// True if the stream has ended without any events for the stages that never attached, and no process is
+    /// left that could wait for them.
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()

@@ -1,4 +1,4 @@
-//! A ring's file in this process, with the parts of the ring that the process has.
+//! A ring's file in this process, with the parts of the ring that the process owns.
 
 mod seats;
 
@@ -28,16 +28,16 @@ use crate::locks::{self, FAILURE, MEMBERS, NAME};
 use crate::options::Options;
 use crate::point;
 
-/// Files of rings are called this, followed by the ring's name.
+/// The prefix of a ring's file name. The ring's name follows it.
 pub(crate) const PREFIX: &str = "disruptor.";
-/// The same for taps.
+/// The prefix of a tap's file name.
 pub(crate) const TAP_PREFIX: &str = "disruptor-tap.";
 /// The producer's seat.
 pub(crate) const PRODUCER: usize = 0;
-/// How often a process looks for a ring that isn't there yet, or isn't free yet.
-pub(crate) const LOOK: Duration = Duration::from_millis(5);
+/// How often a process polls for a ring that doesn't exist yet, or isn't free yet.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a process waits for another one that is about to leave a seat or the ring.
-pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A ring's file.
 pub(crate) struct Segment {
@@ -48,11 +48,11 @@ pub(crate) struct Segment {
     pub(crate) front: Arc<Front>,
     /// True if this process has made the file.
     pub(crate) is_new: bool,
-    /// The seats of this process. Until it has started, each has what it said before.
+    /// The seats of this process. Until the process has started, each keeps its previous contents here.
     mine: Mutex<BTreeMap<usize, Option<Before>>>,
     /// Where the pipeline's memory is mapped, while it is.
     memory: AtomicPtr<u8>,
-    /// Held by the thread that changes the name or writes down a failure.
+    /// Held by the thread that changes the name or records a failure.
     turn: Mutex<()>,
     removal: Once,
     id: u128,
@@ -68,7 +68,7 @@ fn path(folder: &Path, name: &str, kind: Kind) -> Result<PathBuf, Error> {
     Ok(folder.join(format!("{prefix}{name}")))
 }
 
-/// Returns what follows the prefix in the names of all files of a folder that have it, in order.
+/// Returns the names of all files in a directory that begin with the prefix, sorted and without the prefix.
 pub(crate) fn names(folder: &Path, prefix: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -90,14 +90,13 @@ impl Segment {
             .map_err(|source| system(&options.name, "create its file", source))?;
         let permit = |source| system(&options.name, "set the group and mode of its file", source);
         if options.mode & !0o777 != 0 || options.mode & 0o600 != 0o600 {
-            let text =
-                format!("{:#o} is no mode that lets the owner read and write: use 0o660", options.mode);
+            let text = format!("{:#o} doesn't let the owner read and write: use 0o660", options.mode);
             return Err(permit(io::Error::new(io::ErrorKind::InvalidInput, text)));
         }
         fchown(&file, None, options.group).map_err(permit)?;
         file.set_permissions(fs::Permissions::from_mode(options.mode)).map_err(permit)?;
         let front = Front::create(&file, parts)
-            .map_err(|source| system(&options.name, "get memory for it", source))?;
+            .map_err(|source| system(&options.name, "allocate memory for it", source))?;
         let this = Self::new(options.name.clone(), path, file, front, true);
         this.join()?;
         point("ring.allocated");
@@ -134,8 +133,8 @@ impl Segment {
         }
     }
 
-    /// Does the same for a process that uses the events. It refuses the file of a user that it doesn't trust:
-    /// anybody can put a file into `/dev/shm`, and a ring's writer controls the processes that use it.
+    /// Like `open`, for a process that uses the events. It rejects a file owned by an untrusted user: anybody
+    /// can put a file into `/dev/shm`, and whoever can write a ring controls the processes that use it.
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
         let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
@@ -153,11 +152,11 @@ impl Segment {
         Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn, removal, id }
     }
 
-    /// Counts this process among those that have the ring. After [`is_alone`](Self::is_alone), it lets others
-    /// join again.
+    /// Registers this process as a user of the ring. After [`is_alone`](Self::is_alone), it lets others join
+    /// again.
     pub(crate) fn join(&self) -> Result<(), Error> {
         let joined = locks::share(&self.file, MEMBERS).map_err(|source| self.refused("lock it", source))?;
-        // Only a process that replaces or changes the ring locks this for itself.
+        // Only a process that replaces or changes the ring locks this byte exclusively.
         if joined { Ok(()) } else { Err(Error::Ended { ring: self.name.clone() }) }
     }
 
@@ -172,10 +171,11 @@ impl Segment {
         self.file.metadata().is_ok_and(|file| fs::metadata(&self.path).is_ok_and(|named| same(file, named)))
     }
 
-    /// Says so once if a part waits for a process that can't come, because the file was removed.
+    /// Warns once if a part waits for a process that can't attach, because the file was removed.
     pub(crate) fn report_removal(&self) {
         if !self.has_name() {
-            // No call of this process may ever return an error, so there is no other way to tell anybody.
+            // This process may never make a call that could return the error, so there is no other way to
+            // report it.
             self.removal.call_once(|| {
                 let _ = writeln!(io::stderr(), "{}", Error::Removed { ring: self.name.clone() });
             });
@@ -190,7 +190,7 @@ impl Segment {
         let target = std::ffi::CString::new(self.path.as_os_str().as_bytes()).unwrap_or_default();
         let file = format!("/proc/self/fd/{}\0", self.file.as_raw_fd());
         let (here, follow) = (libc::AT_FDCWD, libc::AT_SYMLINK_FOLLOW);
-        // SAFETY: both are texts that end with a zero.
+        // SAFETY: both are NUL-terminated strings.
         let linked = unsafe { libc::linkat(here, file.as_ptr().cast(), here, target.as_ptr(), follow) };
         if linked == 0 {
             point("ring.named");
@@ -203,30 +203,30 @@ impl Segment {
         {
             return Err(Error::Owned { ring: self.name.clone(), owner: other.owner(PRODUCER) });
         }
-        Err(self.refused("give it its name", error))
+        Err(self.refused("link its file", error))
     }
 
-    /// Takes away the ring's name, if it still refers to this file. Processes that have the ring keep it.
+    /// Unlinks the ring's name, if it still refers to this file. Processes that already use the ring keep it.
     pub(crate) fn unlink(&self) {
         // With this lock, nobody changes the name between the two steps. Without it the name stays, and the
         // next `create` tries again.
         self.exclusively(NAME, || {
             if self.has_name() {
-                // If it is gone already, that is as good.
+                // It doesn't matter if the file is already gone.
                 let _ = fs::remove_file(&self.path);
                 point("ring.unnamed");
             }
         });
     }
 
-    /// Calls `work` while no other thread of any process has the lock of this byte. Returns `None` if a
-    /// process keeps it, as one does that is stopped there.
+    /// Calls `work` while holding the lock on this byte, against all threads of all processes. Returns `None`
+    /// if another process keeps the lock, for example because it was stopped while holding it.
     fn exclusively<T>(&self, byte: usize, work: impl FnOnce() -> T) -> Option<T> {
         // The threads of a process share the file's locks.
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let begun = Instant::now();
         while !locks::lock(&self.file, byte).unwrap_or(false) {
-            if begun.elapsed() > HAND_OVER {
+            if begun.elapsed() > HANDOVER_TIMEOUT {
                 return None;
             }
             std::thread::sleep(Duration::from_micros(50));
@@ -236,8 +236,8 @@ impl Segment {
         Some(done)
     }
 
-    /// Writes down a failure, unless there is one, and tells the other processes. `died` is the process that
-    /// has died, or 0.
+    /// Records a failure, unless one is already recorded, and notifies the other processes. `died` is the
+    /// process that has died, or 0.
     fn fail(&self, failure: &FailureText, died: u32) {
         // SAFETY: every caller has this lock.
         if self.exclusively(FAILURE, || unsafe { self.front.fail(failure, died) }) == Some(true) {
@@ -271,7 +271,7 @@ impl Segment {
         }
     }
 
-    /// Writes down the death of a stage's process, or of the producer's, as the pipeline's failure.
+    /// Records the death of a stage's or the producer's process as the pipeline's failure.
     pub(crate) fn fail_by_death(&self, seat: usize, sequence: i64) {
         let pid = self.seat(seat).pid.load(Ordering::Relaxed);
         let failure = FailureText {
@@ -284,22 +284,22 @@ impl Segment {
         self.fail(&failure, pid);
     }
 
-    /// Maps the whole file to be read.
+    /// Maps the whole file read-only.
     pub(crate) fn map_to_read(&self) -> io::Result<MmapRaw> {
         MmapOptions::new().map_raw_read_only(&self.file)
     }
 
-    /// Maps what comes after the front, to be read and written.
+    /// Maps everything after the front, for reading and writing.
     pub(crate) fn map_memory(&self) -> io::Result<MmapRaw> {
         let header = self.front.header();
         let mut options = MmapOptions::new();
         options.offset(header.front_bytes as u64).len(header.layout.bytes).populate().map_raw(&self.file)
     }
 
-    /// Fails if the ring was made with another declaration than `here`.
+    /// Fails if the ring was created with a different declaration than `here`.
     pub(crate) fn compare(&self, here: &str) -> Result<(), Error> {
         if !self.front.is_usable() {
-            let reason = "an older version of disruptor-ipc has made it; restart its program with this one";
+            let reason = "an older version of disruptor-ipc created it; restart its program with this one";
             return Err(Error::NotARing { file: self.path.clone(), reason });
         }
         match difference(self.front.text(), here) {
@@ -308,7 +308,7 @@ impl Segment {
         }
     }
 
-    /// Returns the error for a file whose parts don't fit together.
+    /// Returns the error for a file whose parts are inconsistent.
     pub(crate) fn damaged(&self) -> Error {
         Error::NotARing { file: self.path.clone(), reason: "its size is wrong" }
     }
@@ -334,7 +334,7 @@ fn system(ring: &str, action: &'static str, source: io::Error) -> Error {
     Error::System { ring: ring.to_owned(), action, source }
 }
 
-// SAFETY: each process maps the same file. A new file is zeroed, and the marks lie in `front`.
+// SAFETY: each process maps the same file. A new file is zeroed, and the marks are stored in `front`.
 unsafe impl processes::Segment for Segment {
     fn is_new(&self) -> bool {
         self.is_new

@@ -1,7 +1,7 @@
 //! Tests pipelines between real processes that are killed, stopped, delayed and restarted.
 //!
-//! A test program plays all parts: [`FaultTest`] starts it again for the producer and for each stage, and
-//! there [`Part::play`] creates the ring or attaches to it. In one file of `tests/`:
+//! One test binary takes all roles: [`FaultTest`] starts it again for the producer and for each stage, and in
+//! each of those processes [`Part::play`] creates the ring or attaches to it. In one file of `tests/`:
 //!
 //! ```
 //! use disruptor_ipc::testing::{FaultTest, Part, Scenario};
@@ -37,9 +37,9 @@
 //! }
 //! ```
 //!
-//! In an ordered run, handlers that report go on only when a step says so, and the next step begins when no
-//! process has anything left to do. So the same schedule gives the same [`Trace`]. In a free run, events flow
-//! while faults happen, and only the [`Rule`]s are checked.
+//! In an ordered run, reporting handlers proceed only when a step allows it, and the next step begins when no
+//! process has anything left to do. The same schedule therefore gives the same [`Trace`]. In a free run,
+//! events flow while faults happen, and only the [`Rule`]s are checked.
 
 mod error;
 mod fault_test;

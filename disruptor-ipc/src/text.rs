@@ -1,4 +1,4 @@
-//! Text and bytes of bounded length that lie in the event itself.
+//! Text and bytes of bounded length, stored inline in the event.
 
 use std::fmt;
 use std::ops::Deref;
@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::{Shape, Shareable};
 
-/// Bytes that lie in the event itself, at most `N` of them.
+/// Up to `N` bytes, stored inline in the event.
 ///
 /// ```
 /// use disruptor_ipc::Bytes;
@@ -26,7 +26,7 @@ pub struct Bytes<const N: usize> {
     bytes: [u8; N],
 }
 
-/// Text that lies in the event itself, at most `N` bytes of UTF-8.
+/// Up to `N` bytes of UTF-8 text, stored inline in the event.
 ///
 /// ```
 /// use disruptor_ipc::Text;
@@ -159,7 +159,7 @@ impl<const N: usize> PartialEq<str> for Text<N> {
     }
 }
 
-// SAFETY: it has no pointer. Its bytes are a value if the length is that of a part of them.
+// SAFETY: it has no pointer. Its bytes are a valid value if the length doesn't exceed `N`.
 unsafe impl<const N: usize> Shareable for Bytes<N> {
     fn takes_any_bits(_: Option<&str>) -> bool {
         false

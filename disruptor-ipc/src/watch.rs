@@ -1,5 +1,5 @@
-//! The thread that keeps a process in step with the others: it learns what they say about the pipeline, and
-//! notices when one of them dies.
+//! The thread that keeps a process in sync with the others: it applies their notifications about the
+//! pipeline, and notices when one of them dies.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak, mpsc};
@@ -16,13 +16,13 @@ use crate::options::OnDeath;
 use crate::segment::{PRODUCER, Segment};
 use crate::{Died, point};
 
-/// How often a process looks whether the others live. What they tell it wakes this thread at once.
-pub(crate) const PERIOD: Duration = Duration::from_millis(100);
-/// The longest pause of a thread that skips events for a dead process.
-const SKIP_PAUSE: Duration = Duration::from_millis(1);
+/// How often a process checks whether the others are alive. Their notifications wake this thread immediately.
+pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum sleep of a thread that skips events on behalf of a dead process.
+const MAX_SKIP_SLEEP: Duration = Duration::from_millis(1);
 
-/// Starts the thread. It begins its work once it is sent the progress words of the stages that run in other
-/// processes, and ends if it is sent none. `claims` must be those of the member's pipeline.
+/// Starts the thread. It begins its work once it receives the progress words of the stages that run in other
+/// processes, and exits if they are never sent. `claims` must belong to the member's pipeline.
 pub(crate) fn start(
     segment: &Arc<Segment>,
     member: Member,
@@ -46,7 +46,7 @@ struct Watch {
     front: Arc<Front>,
     /// The progress words of stages in other processes that haven't ended.
     elsewhere: Vec<usize>,
-    /// The state of the ring that this process knows.
+    /// The state of the ring, as last seen by this process.
     state: u32,
     failed: bool,
     /// `None` once no stage can be waiting for the claim of a dead producer.
@@ -69,17 +69,17 @@ impl Watch {
                 segment.report_removal();
             }
             let words = self.front.seats().len() - 1;
-            // A stage may have ended since `hear` looked. Joins in this process must still be told.
+            // A stage may have ended since `hear` checked. Joins in this process must still be notified.
             if self.elsewhere.is_empty() && (0..words).all(|word| present.stage(word).1) {
                 segment.unlink();
                 return;
             }
             drop((present, segment));
-            self.front.header().news.sleep(seen, Some(PERIOD));
+            self.front.header().news.sleep(seen, Some(LIVENESS_CHECK_INTERVAL));
         }
     }
 
-    /// Does what other processes have said.
+    /// Applies the notifications of other processes.
     fn hear(&mut self, present: &Present) {
         self.failed = self.failed || present.fail();
         // Acquire: pairs with `Segment::tell`.
@@ -99,7 +99,7 @@ impl Watch {
 
     fn look_for_deaths(&self, present: &Present, segment: &Arc<Segment>) {
         for seat in 0..self.front.seats().len() {
-            // The process that dealt with a death may have died in the middle of that.
+            // The process that was handling a death may itself have died halfway through.
             let is_pending = segment.seat(seat).state() == SeatState::Dead
                 && match seat.checked_sub(1) {
                     Some(word) => !present.stage(word).1 && segment.on_death(seat) != OnDeath::Hold,
@@ -131,14 +131,15 @@ impl Watch {
         if let Some(Ok(())) = segment.while_free(PRODUCER, || unsafe { claims.end(segment) }) {
             self.claims = None;
         }
-        // Also if the seat is taken: a `create` in another process may have ended the claims.
+        // Even if the seat is taken: a `create` in another process may have ended the claims.
         present.wake_all();
     }
 
-    /// Does what is declared for the death of the process that had this seat, which this one has now.
+    /// Applies the declared policy for the death of the seat's previous owner. This process now holds the
+    /// seat.
     fn bury(&self, seat: usize, present: &Present, segment: &Arc<Segment>) {
         point("death.noticed");
-        // The dead process may have moved a word, and not have woken those that wait for it.
+        // The dead process may have advanced a word without waking its waiters.
         present.wake_all();
         let word = seat.checked_sub(1);
         let on_death = segment.on_death(seat);
@@ -183,7 +184,7 @@ fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
             return segment.give_back(word + 1, SeatState::Dead);
         }
         if seat.wanted.load(Ordering::Relaxed) != 0 {
-            // If the process that wants it has died meanwhile, a watch takes it again.
+            // If the process that wants the seat has died meanwhile, a watch thread takes it again.
             return segment.give_back(word + 1, SeatState::Skipped);
         }
         if present.skip(word) {
@@ -191,7 +192,7 @@ fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
             continue;
         }
         drop((present, segment));
-        pause = (pause * 2).clamp(Duration::from_micros(10), SKIP_PAUSE);
+        pause = (pause * 2).clamp(Duration::from_micros(10), MAX_SKIP_SLEEP);
         thread::sleep(pause);
     }
 }

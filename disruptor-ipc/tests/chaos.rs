@@ -1,5 +1,5 @@
-//! A producer and two stages in processes of their own, which are killed, stopped and restarted: in the usual
-//! scenarios, in ordered steps, and at random while events flow.
+//! A producer and two stages in separate processes, which are killed, stopped and restarted: in the usual
+//! scenarios, in ordered steps, and at random while the pipeline runs.
 #![cfg(target_os = "linux")]
 
 use std::{env, fs};

@@ -1,5 +1,5 @@
-//! A process that uses many rings one after the other keeps nothing of them. Both ends are in this process,
-//! each with a mapping of its own.
+//! A process that uses many rings one after the other leaks nothing. Both ends are in this process, each with
+//! its own mapping.
 #![cfg(target_os = "linux")]
 
 use std::fs;

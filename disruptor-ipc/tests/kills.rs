@@ -1,4 +1,4 @@
-//! Kills a process with a producer and two stages at every step of a run, and goes on in another process.
+//! Kills a process with a producer and two stages at every step of a run, and resumes in another process.
 #![cfg(target_os = "linux")]
 
 use std::sync::{Arc, Mutex};
@@ -7,7 +7,7 @@ use disruptor_crash::{Harness, Run, directory, point, tell};
 use disruptor_ipc::{Error, Options, Processes, Ring, Shareable, Text};
 use disruptor_pipeline::{Sequence, disruptor};
 
-/// Half of an event is recognised by its text.
+/// A half-written event can be recognised by its text.
 #[derive(Clone, Debug, Default, PartialEq, Shareable)]
 struct Trade {
     number: u64,
@@ -39,7 +39,7 @@ fn double(number: &u64, doubled: &mut u64) {
     point("double.done");
 }
 
-/// Publishes and books trades, and tells what it has done.
+/// Publishes and books trades, and reports what it has done.
 #[test]
 fn child() {
     let Some(directory) = directory() else { return };
@@ -72,8 +72,8 @@ fn check(sequence: Sequence, trade: &Trade) -> Result<(), String> {
     if *trade == whole { Ok(()) } else { Err(format!("event {sequence} is {trade:?}")) }
 }
 
-/// Goes on where the killed process was, and holds it to what it has told.
-fn go_on(run: &Run) -> Result<(), String> {
+/// Resumes where the killed process was, and checks the result against its reports.
+fn resume(run: &Run) -> Result<(), String> {
     let told = |what: &str| {
         let told = run.told.iter().filter_map(|line| line.strip_prefix(what)?.trim().parse::<i64>().ok());
         told.max().map_or(0, |last| last + 1)
@@ -97,7 +97,7 @@ fn go_on(run: &Run) -> Result<(), String> {
                 producer.publish(|trade| write(trade, next as u64)).map_err(|error| error.to_string())?;
             drop(producer);
             running.join().map_err(|failure| failure.to_string())?;
-            // A new ring begins with 0: the old stream had ended, or had no event yet.
+            // A new ring begins at 0: the old stream had ended, or had no event yet.
             let is_new = last == 0 && (booked == EVENTS as i64 || published == 0);
             if !is_new && !(published..=published + 1).contains(&last) {
                 return Err(format!("{published} were published, and the next one is {last}"));
@@ -128,6 +128,6 @@ fn go_on(run: &Run) -> Result<(), String> {
 
 #[test]
 fn process_that_is_killed_at_any_step_loses_nothing_and_another_goes_on() {
-    let report = Harness::of_test("child").within("/dev/shm").passes(4).every_kill(go_on).expect("it holds");
+    let report = Harness::of_test("child").within("/dev/shm").passes(4).every_kill(resume).expect("it holds");
     assert!(report.kills > 30, "{report:?}");
 }

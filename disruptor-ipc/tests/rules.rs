@@ -16,11 +16,11 @@ disruptor! { struct Numbers; event: u64; ring: 8; < read > }
 #[derive(Clone, Copy, PartialEq)]
 enum Defect {
     None,
-    /// A process whose part is taken makes a ring of its own.
+    /// A process whose part is taken creates its own ring.
     IgnoresOwners,
-    /// A stage reads another ring than its producer writes.
+    /// A stage reads a different ring from the one that its producer writes.
     AttachesElsewhere,
-    /// A restarted producer opens a ring again that took no more events.
+    /// A restarted producer reopens a ring that no longer accepted events.
     Reopens,
     /// A restarted producer begins with sequence 0 again.
     ForgetsEvents,
@@ -136,7 +136,7 @@ fn second_owner_breaks_a_rule() {
 
 #[test]
 fn other_cursor_breaks_a_rule() {
-    // Only a free run goes on while a stage doesn't handle what is published.
+    // Only a free run continues while a stage doesn't handle what is published.
     let steps = join(PRODUCER).into_iter().chain(join("read"));
     let steps = steps.chain([Step::Pause { micros: 300_000 }, Step::Look]);
     check("attaches_elsewhere", &Schedule::free(steps), Rule::SameCursor);
@@ -165,7 +165,7 @@ fn endless_wait_breaks_a_rule() {
 fn lost_event_breaks_a_rule() {
     let all = join(PRODUCER).into_iter().chain(join("read"));
     let steps = all.chain([Step::Publish { events: 8 }, Step::handle("read", 1), Step::kill("read")]);
-    // Long enough for the other process to notice the death, and to go on without the stage.
+    // Long enough for the other process to notice the death, and to continue without the stage.
     let steps = steps.chain([Step::Pause { micros: 500_000 }]).chain(join("read"));
     let steps = steps.chain([Step::Publish { events: 2 }, Step::handle("read", 10)]);
     check("skips_events", &Schedule::ordered(steps), Rule::NothingLost);

@@ -1,5 +1,5 @@
-//! Two producers of one process share a ring, and the process is killed at every step. Another process goes
-//! on behind what they have published, and skips what they were writing.
+//! Two producers of one process share a ring, and the process is killed at every step. Another process
+//! resumes after what they have published, and skips what they were writing.
 #![cfg(target_os = "linux")]
 
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use disruptor_crash::{Harness, Run, directory, point, tell};
 use disruptor_ipc::{Error, Options, Processes, Shareable, Text};
 use disruptor_pipeline::{Sequence, disruptor};
 
-/// Half of an item is recognised by its text.
+/// A half-written item can be recognised by its text.
 #[derive(Clone, Debug, Default, PartialEq, Shareable)]
 struct Item {
     source: u64,
@@ -39,7 +39,7 @@ fn check(item: &Item) -> Result<(), String> {
     if *item.text == *text { Ok(()) } else { Err(format!("a stage got {item:?}")) }
 }
 
-/// Publishes from two threads, and tells what it has done.
+/// Publishes from two threads, and reports what it has done.
 #[test]
 fn child() {
     let Some(directory) = directory() else { return };
@@ -78,8 +78,8 @@ fn child() {
     running.join().expect("no stage fails");
 }
 
-fn go_on(run: &Run) -> Result<(), String> {
-    // The next number of a source, as far as the killed process has told.
+fn resume(run: &Run) -> Result<(), String> {
+    // The next number of a source, according to the killed process's reports.
     let told = |what: &str, source: u64| {
         let begin = format!("{what} {source} ");
         let numbers = run.told.iter().filter_map(|line| line.strip_prefix(&begin)?.parse::<u64>().ok());
@@ -115,7 +115,8 @@ fn go_on(run: &Run) -> Result<(), String> {
         if numbers != (first..next).collect::<Vec<_>>() || first > read {
             return Err(format!("source {source}: {read} were read, and then {numbers:?}"));
         }
-        // The last publication may have succeeded without a word. A batch comes whole or not at all.
+        // The last publication may have succeeded without being reported. A batch arrives completely or not
+        // at all.
         if next < published || next > published + 2 || next % 3 == 2 {
             return Err(format!("source {source}: {published} were published, and {next} came"));
         }
@@ -125,6 +126,6 @@ fn go_on(run: &Run) -> Result<(), String> {
 
 #[test]
 fn process_of_two_producers_that_is_killed_at_any_step_loses_nothing_and_another_goes_on() {
-    let report = Harness::of_test("child").within("/dev/shm").passes(6).every_kill(go_on).expect("it holds");
+    let report = Harness::of_test("child").within("/dev/shm").passes(6).every_kill(resume).expect("it holds");
     assert!(report.kills > 10, "{report:?}");
 }

@@ -16,7 +16,7 @@ use disruptor_pipeline::{Failure, Sequence, StateSnapshot, disruptor};
 use progress::{LONG, Patience};
 use tempfile::TempDir;
 
-/// Half of an event is recognised by its text, and by its double.
+/// A half-written event can be recognised by its text, and by its doubled value.
 #[derive(Debug, Default, PartialEq, Shareable)]
 struct Trade {
     number: u64,
@@ -63,7 +63,7 @@ fn book(trade: &Trade, sequence: Sequence, _: bool) {
     point("book.done");
 }
 
-/// Plays a part, and tells how the pipeline has ended for it.
+/// Plays a part, and reports how the pipeline ended for it.
 #[test]
 fn part() {
     let (Some(folder), Ok(part), Ok(policy)) = (directory(), env::var(PART), env::var(POLICY)) else {
@@ -121,7 +121,7 @@ fn handle(options: Options) -> Result<(), Failure> {
     }
 }
 
-/// A process, with what it has told.
+/// A process, with its reports.
 struct Life {
     part: &'static str,
     child: Child,
@@ -171,7 +171,7 @@ struct Run {
 }
 
 impl Run {
-    /// Runs until all processes have ended, and checks what they have told.
+    /// Runs until all processes have exited, and checks their reports.
     fn check(victim: &'static str, then: OnDeath, kills: Kills) -> Self {
         let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
         let mut run = Self { lives: Vec::new(), victim, then, kills, folder };
@@ -229,13 +229,13 @@ impl Run {
         life.part != self.victim || self.then == OnDeath::Hold || !has_part || is_alone
     }
 
-    /// Returns true if a process has told that the victim's death has ended the pipeline.
+    /// Returns true if a process has reported that the victim's death ended the pipeline.
     fn has_failed(&self) -> bool {
         self.lives.iter().any(|life| !life.numbers("failed").is_empty())
     }
 
-    /// Sequences only rise. Each life of `book` gets events in order, from at most a ring before the place of
-    /// the last life. Only the policy may keep it from getting all.
+    /// Sequences only increase. Each life of `book` receives events in order, starting at most one ring
+    /// before the position of the previous life. Only the policy may prevent it from receiving all of them.
     fn check_events(&self) {
         let published: Vec<_> = self.of(PRODUCER).flat_map(|life| life.numbers("published")).collect();
         assert!(published.is_sorted_by(|one, next| one < next), "{self}");

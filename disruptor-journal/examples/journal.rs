@@ -1,11 +1,11 @@
-//! The command `journal`: looks at the files of a journal, and cuts them off. `disruptor journal` has the
-//! same commands.
+//! The command `journal`: inspects and truncates the files of a journal. `disruptor journal` has the same
+//! commands.
 //!
 //! ```text
 //! cargo run --release -p disruptor-journal --example journal -- ls DIRECTORY
 //! ```
 //!
-//! Exit codes: 0 all is well, 1 the journal is damaged or something failed, 2 the arguments are wrong.
+//! Exit codes: 0 for success, 1 if the journal is damaged or something failed, 2 for invalid arguments.
 
 use std::io::{BufWriter, ErrorKind, Write};
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use disruptor_journal::command::{Command, Settings};
 
-/// Looks at the files of a journal, and cuts them off.
+/// Inspects and truncates the files of a journal.
 #[derive(Parser)]
 #[command(name = "journal")]
 struct Arguments {

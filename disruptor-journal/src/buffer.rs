@@ -1,5 +1,6 @@
-//! A growing buffer that begins at a huge page once it is large. A direct write from it has few parts, while
-//! from pages of 4 KiB the system looks up each page and passes it to the disk.
+//! A growable buffer that is backed by huge pages once it is large. A direct write from it consists of few
+//! memory segments, whereas with 4 KiB pages the kernel looks up each page and passes it to the disk
+//! separately.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -7,10 +8,10 @@ use std::ops::{Deref, DerefMut};
 use memmap2::MmapMut;
 
 /// The size of a huge page on common machines. Elsewhere it is just a round number.
-pub(crate) const HUGE: usize = 2 << 20;
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The capacity with which a buffer begins. An idle journal would waste a huge page.
-const SMALL: usize = 64 << 10;
+/// The initial capacity of a buffer. An idle journal would waste a huge page.
+const INITIAL_BYTES: usize = 64 << 10;
 
 /// Works like a `Vec<u8>`. Pages that were never written take no memory.
 #[derive(Debug)]
@@ -18,7 +19,7 @@ pub(crate) struct Buffer {
     memory: MmapMut,
     /// Offset of the first byte.
     base: usize,
-    /// Offset after the last byte that it has room for.
+    /// The offset at which the capacity ends.
     limit: usize,
     /// Offset after the last byte.
     end: usize,
@@ -27,21 +28,21 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// An empty buffer, which moves to a huge page when it outgrows its first 64 KiB.
     pub(crate) fn new() -> Self {
-        let Ok(memory) = MmapMut::map_anon(SMALL) else { refused(SMALL) };
-        Self { memory, base: 0, limit: SMALL, end: 0 }
+        let Ok(memory) = MmapMut::map_anon(INITIAL_BYTES) else { refused(INITIAL_BYTES) };
+        Self { memory, base: 0, limit: INITIAL_BYTES, end: 0 }
     }
 
     /// An empty buffer with at least this capacity, in huge pages.
     pub(crate) fn with_capacity(capacity: usize) -> Self {
-        // One huge page more, so that one begins within the first.
-        let bytes = capacity.next_multiple_of(HUGE) + HUGE;
+        // Allocate one extra huge page, so that the buffer can start at a huge page boundary.
+        let bytes = capacity.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let Ok(memory) = MmapMut::map_anon(bytes) else { refused(bytes) };
         // Only advice: without it the pages are smaller.
         #[cfg(target_os = "linux")]
         let _ = memory.advise(memmap2::Advice::HugePage);
-        let base = memory.as_ptr().addr().wrapping_neg() % HUGE;
-        // Wherever the system has placed it.
-        let limit = base + bytes - HUGE;
+        let base = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES;
+        // The capacity is the same wherever the kernel has placed the mapping.
+        let limit = base + bytes - HUGE_PAGE_BYTES;
         Self { memory, base, limit, end: base }
     }
 
@@ -51,7 +52,7 @@ impl Buffer {
         Self { end: buffer.base + length, ..buffer }
     }
 
-    /// The bytes that it has room for.
+    /// The capacity in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.limit - self.base
     }
@@ -107,7 +108,7 @@ impl Buffer {
     }
 }
 
-/// Fails as a `Vec` does that gets no memory.
+/// Fails as a `Vec` does when allocation fails.
 #[cold]
 fn refused(bytes: usize) -> ! {
     handle_alloc_error(Layout::from_size_align(bytes, 1).unwrap_or(Layout::new::<u8>()))
@@ -137,7 +138,7 @@ mod tests {
     fn it_grows_as_a_vec_does_and_is_in_huge_pages_once_it_is_large() {
         let (mut buffer, mut expected) = (Buffer::new(), Vec::new());
         let mut number = 0_u32;
-        while expected.len() < 3 * HUGE {
+        while expected.len() < 3 * HUGE_PAGE_BYTES {
             number += 1;
             let bytes = vec![number as u8; 1 + number as usize % 5000 * 7];
             buffer.put(&bytes);
@@ -146,12 +147,12 @@ mod tests {
                 let length = expected.len() - number as usize % 3000;
                 buffer.truncate(length);
                 expected.truncate(length);
-                // Zeroes, and not what was there.
+                // The new bytes are zeroes, not the old contents.
                 buffer.resize(length + 1000);
                 expected.resize(length + 1000, 0);
             }
-            let is_small = buffer.capacity() == SMALL;
-            assert!(is_small || buffer.as_ptr().addr().is_multiple_of(HUGE));
+            let is_small = buffer.capacity() == INITIAL_BYTES;
+            assert!(is_small || buffer.as_ptr().addr().is_multiple_of(HUGE_PAGE_BYTES));
             assert!(buffer.len() == expected.len() && buffer.len() <= buffer.capacity());
         }
         assert!(*buffer == *expected && buffer.capacity() >= expected.len());
@@ -159,9 +160,9 @@ mod tests {
         assert!(*buffer == expected[..7]);
         assert_eq!(Buffer::with_capacity(buffer.capacity()).capacity(), buffer.capacity());
         buffer.clear();
-        buffer.reserve(10 * HUGE);
+        buffer.reserve(10 * HUGE_PAGE_BYTES);
         let capacity = buffer.capacity();
-        buffer.resize(10 * HUGE);
+        buffer.resize(10 * HUGE_PAGE_BYTES);
         assert!(buffer.capacity() == capacity && buffer.iter().all(|byte| *byte == 0));
     }
 }

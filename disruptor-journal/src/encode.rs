@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 pub use self::postcard::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
 use crate::buffer::Buffer;
 
-/// Receives an event's bytes, straight in the frame that will be written.
+/// Receives an event's bytes, directly into the frame that will be written.
 #[derive(Debug)]
 pub struct Encoder<'a>(pub(crate) &'a mut Buffer);
 
@@ -24,7 +24,7 @@ impl Encoder<'_> {
     }
 }
 
-/// Encodes single events to bytes, outside of a journal. Its memory is used again for each event.
+/// Encodes single events to bytes, outside of a journal. Its memory is reused for each event.
 #[derive(Debug)]
 pub struct EncodeBuffer(Buffer);
 
@@ -73,8 +73,8 @@ impl Extend<u8> for Encoder<'_> {
     }
 }
 
-/// An event that can be journaled. In one build, equal events must encode to equal bytes: the journal
-/// compares them when a shared ring delivers an event again.
+/// An event that can be journaled. Within one build, equal events must encode to equal bytes: the journal
+/// compares them when a shared ring redelivers an event.
 ///
 /// ```
 /// use disruptor_journal::{BoxError, Encode, Encoder};
@@ -90,8 +90,8 @@ impl Extend<u8> for Encoder<'_> {
 /// }
 /// ```
 ///
-/// For types that the crate [`zerocopy`] knows, use [`plain`]; for types that `serde` knows, use
-/// `with_postcard` of the feature `postcard`.
+/// For types that support [`zerocopy`], use [`plain`]; for types that support `serde`, use `with_postcard`
+/// (feature `postcard`).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be journaled",
     note = "implement `Encode` for it, or give the stage a function: `journal.stage_with(|event, into| …)`"
@@ -105,7 +105,7 @@ pub trait Encode {
 }
 
 /// An event that can be replayed into the slot of a ring. The slot still holds an older event, whose buffers
-/// can be used again.
+/// can be reused.
 pub trait Decode {
     /// Overwrites the whole event with these bytes.
     ///
@@ -224,7 +224,7 @@ pub fn plain<T: IntoBytes + Immutable + ?Sized>(value: &T, into: &mut Encoder<'_
 /// Decodes a value that [`plain`] has encoded.
 ///
 /// # Errors
-/// If the length is wrong or the bytes are no valid value.
+/// If the length is wrong or the bytes are not a valid value.
 #[inline(always)]
 pub fn from_plain<T: FromBytes>(value: &mut T, bytes: &[u8]) -> Result<(), BoxError> {
     *value = T::read_from_bytes(bytes)

@@ -1,4 +1,4 @@
-//! The errors of a journal. Each names the file, the cause and the remedy.
+//! The errors of a journal. Each names the file, the cause and the fix.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,22 +10,21 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The operating system refused an operation. A journal that was being written refuses everything from
-    /// now on: nobody can know what a failed write or sync has left on the disk, and a retry would hide the
-    /// loss.
+    /// An I/O operation failed. A journal that was being written rejects all further operations: nobody can
+    /// know what a failed write or sync has left on the disk, and a retry would hide the loss.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// The operation.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The OS error.
         source: io::Error,
     },
     /// Another writer has the journal open.
     #[error(
-        "{} is being written by another process or another `Journal`: there can be one writer; end it, or \
-         read with `Reader`",
+        "{} is being written by another process or another `Journal`: there can be only one writer; stop \
+         the other one, or read with `Reader`",
         path.display()
     )]
     Locked {
@@ -43,8 +42,8 @@ pub enum Error {
     },
     /// A file has a format version that this release can't read.
     #[error(
-        "{} has version {found} of the format, and this is made for version {known}: use the release that \
-         wrote it",
+        "{} has format version {found}, but this release reads version {known}: use the release that wrote \
+         it",
         path.display()
     )]
     Version {
@@ -76,21 +75,21 @@ pub enum Error {
     },
     /// An event is too large for a segment.
     #[error(
-        "the event with sequence {sequence} has {bytes} bytes, and a segment holds one of at most {most}: \
-         make segments larger with `Options::segment_size`"
+        "the event with sequence {sequence} has {bytes} bytes, but the maximum for this segment size is \
+         {most}: make segments larger with `Options::segment_size`"
     )]
     TooLarge {
         /// Its sequence in the journal.
         sequence: Sequence,
         /// Its encoded size.
         bytes: usize,
-        /// The largest possible size.
+        /// The maximum size.
         most: usize,
     },
     /// Retention has removed these events.
     #[error(
-        "sequence {wanted} is not in the journal any more: it begins with {first}; replay from a snapshot, \
-         or keep more"
+        "sequence {wanted} is no longer in the journal, which begins with {first}: replay from a snapshot, \
+         or increase retention"
     )]
     Gone {
         /// The requested sequence.
@@ -99,7 +98,7 @@ pub enum Error {
         first: Sequence,
     },
     /// The journal ends before this sequence.
-    #[error("the journal ends before sequence {wanted}: the next it takes has {next}")]
+    #[error("the journal ends before sequence {wanted}: its next sequence is {next}")]
     Beyond {
         /// The requested sequence.
         wanted: Sequence,
@@ -108,26 +107,27 @@ pub enum Error {
     },
     /// During a replay into the pipeline, an event differs from the stored one.
     #[error(
-        "the event that came as sequence {sequence} is not the one that the journal holds there: \
-         replay into the pipeline all that was resumed, before anything else is published"
+        "the event that arrived as sequence {sequence} differs from the one in the journal: replay all \
+         resumed events into the pipeline before anything else is published"
     )]
     NotReplayed {
         /// Its sequence in the journal.
         sequence: Sequence,
     },
-    /// A replay was begun in a shared ring that has had events before, or has been interrupted there. The
-    /// stages that outlived the replaying process would get events twice, or miss some.
+    /// A replay was started in a shared ring that already had events, or was interrupted there. The stages
+    /// that outlived the replaying process would get events twice, or miss some.
     #[error(
         "the shared ring has outlived an earlier process, so a replay would leave its stages with the wrong \
          state: stop all processes of the pipeline, create the ring with `Options::discard`, and replay into \
          the new one"
     )]
     RingInUse,
-    /// After a restart, a shared ring has delivered an event again, and the journal has another one there.
+    /// After a restart, a shared ring redelivered an event, but the journal has a different event at that
+    /// sequence.
     #[error(
-        "the shared ring delivers the event with sequence {sequence} again, but the journal holds another one \
-         there: the journal was changed, or events are encoded differently, since the stage's process died; \
-         restart the earlier build, or create the ring with `Options::discard` and replay into it"
+        "the shared ring redelivered the event with sequence {sequence}, but the journal holds a different \
+         one there: since the stage's process died, the journal was changed or the encoding of events has \
+         changed; restart the earlier build, or create the ring with `Options::discard` and replay into it"
     )]
     RingDiffers {
         /// Its sequence in the journal.
@@ -138,24 +138,23 @@ pub enum Error {
     Closed(#[from] disruptor_runtime::Closed),
     /// A batch's last event never reached the journal's stage, so the batch was not synced.
     #[error(
-        "the batch before sequence {sequence} ended without a word to the journal, whose events are not \
-         durable: \
-         let the journal be a stage of its own, or the first in `All`"
+        "the journal missed the end of the batch before sequence {sequence}, so its events are not durable: \
+         make the journal a separate stage, or the first handler in `All`"
     )]
     EndMissed {
         /// The ring's sequence of the event that came next.
         sequence: Sequence,
     },
-    /// The journal has failed before and refuses everything since.
-    #[error("the journal has failed before and takes nothing more: {0}")]
+    /// The journal failed earlier, and has rejected all operations since.
+    #[error("the journal failed earlier and accepts no more events: {0}")]
     Failed(String),
-    /// The thread that prepares segments has ended.
+    /// The thread that prepares segments has exited.
     #[error("the thread that prepares segments has ended: {0}")]
     Helper(String),
     /// A snapshot covers events that are not durable in the journal.
     #[error(
-        "a snapshot of sequence {sequence} stands for events that are not durable in the journal, which \
-         ends at {durable}"
+        "a snapshot of sequence {sequence} covers events that are not durable in the journal, which ends at \
+         {durable}"
     )]
     NotDurable {
         /// The snapshot's sequence.
@@ -169,8 +168,8 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "{} is damaged at offset {offset}: {found}, where {expected} is expected{}; nothing was changed: \
-     restore the file from a copy, \
-     or look with the tools at what is left (`inspect`, `dump`) and cut it off there (`truncate`)",
+     restore the file from a backup, or examine what is left (`inspect`, `dump`) and cut the journal off \
+     there (`truncate`)",
     path.display(),
     survivor_text(.survivor)
 )]
@@ -183,8 +182,8 @@ pub struct Damage {
     pub expected: String,
     /// What is there.
     pub found: String,
-    /// A later whole frame that proves the damage, since it was written after the missing part was durable:
-    /// file and offset.
+    /// The file and offset of a later intact frame that proves the damage, because it was written after the
+    /// missing part was durable.
     pub survivor: Option<(PathBuf, u64)>,
 }
 

@@ -1,8 +1,8 @@
 //! Faults for tests. Every step that touches the disk has a name, and can fail or kill the process.
 //!
 //! A child process reads its faults from the environment, so that they cover the first step, too:
-//! - `JOURNAL_FAULTS=record:FILE` writes the name of each step to a file, one on each line;
-//! - `JOURNAL_FAULTS=kill:STEP:n` kills the process with SIGKILL at the nth time that it reaches a step.
+//! - `JOURNAL_FAULTS=record:FILE` writes the name of each step to a file, one per line;
+//! - `JOURNAL_FAULTS=kill:STEP:n` kills the process with SIGKILL the nth time that it reaches the step.
 //!
 //! In the test's own process, [`fail`] makes a step fail, and [`disk`] simulates a disk that loses what a
 //! failed sync loses.
@@ -120,7 +120,7 @@ fn environment() -> &'static Environment {
 fn kill() -> ! {
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL)
         .expect("a process may kill itself");
-    // The signal arrives at once; this only keeps the thread from going on.
+    // The signal arrives immediately; this loop only keeps the thread from continuing.
     loop {
         std::thread::park();
     }

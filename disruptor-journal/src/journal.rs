@@ -39,7 +39,7 @@ pub struct Journal {
     pub(crate) writer: Writer,
     directory: Directory,
     journal: u64,
-    /// The first error. The journal refuses everything after it.
+    /// The first error. The journal rejects all operations after it.
     failed: Option<String>,
     closed: bool,
     torn: Option<Torn>,
@@ -54,11 +54,11 @@ pub struct Journal {
 }
 
 impl Options {
-    /// Opens the journal in this directory, or creates one. A torn tail is cut off: see [`Journal::torn`].
+    /// Opens the journal in this directory, or creates one. A torn tail is truncated: see [`Journal::torn`].
     ///
     /// # Errors
     /// [`Error::Locked`] if another writer has it open. [`Error::Damaged`] if the files are damaged in a way
-    /// that no crash explains; nothing was changed then. [`Error::Io`] and others.
+    /// that no crash explains, in which case nothing is changed. [`Error::Io`] and others.
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Journal, Error> {
         self.verify()?;
         open(&self, directory.as_ref())
@@ -69,7 +69,7 @@ impl Journal {
     /// Opens the journal in this directory with the default [`Options`], or creates one.
     ///
     /// # Errors
-    /// As [`Options::open`].
+    /// The same as [`Options::open`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, Error> {
         Options::new().open(directory)
     }
@@ -92,7 +92,8 @@ impl Journal {
         self.writer.shared().durable()
     }
 
-    /// Where a crash had torn the journal when it was opened. What was cut off there was never durable.
+    /// Where a crash had torn the journal, if opening it found a torn tail. The truncated data was never
+    /// durable.
     #[must_use]
     pub fn torn(&self) -> Option<&Torn> {
         self.torn.as_ref()
@@ -113,11 +114,11 @@ impl Journal {
         Ok(Snapshots::of_writer(directory, self.journal, shared, self.writer.helper().handle()?))
     }
 
-    /// Prepares a replay of the events from this sequence on into the pipeline whose first stage this journal
-    /// is.
+    /// Prepares to replay the events from this sequence on into the pipeline that has this journal as its
+    /// first stage.
     ///
-    /// The journal recognises these events when they reach its stage: it doesn't write them again,
-    /// and writes new events after the last of them. A shared ring must be new for this.
+    /// The journal recognises these events when they reach its stage: it doesn't write them again, and
+    /// appends new events after the last of them. If the pipeline uses a shared ring, the ring must be new.
     ///
     /// 1. Open the journal, and load a snapshot if there is one.
     /// 2. `let mut replay = journal.resume(sequence)?;`
@@ -130,7 +131,7 @@ impl Journal {
     /// has already written something.
     pub fn resume(&mut self, from: Sequence) -> Result<Replay, Error> {
         if self.writer.next() != self.opened || !self.writer.is_idle() {
-            return Err(Error::Options("a journal is resumed before it takes new events".to_owned()));
+            return Err(Error::Options("call `resume` before the journal accepts new events".to_owned()));
         }
         let (resuming, replay) = Resuming::replayed(self.replay(from)?, self.replay(from)?);
         self.resuming = (from < self.opened).then_some(resuming);
@@ -142,15 +143,15 @@ impl Journal {
         Replay::new(&self.history, from, self.opened, Some(Arc::clone(self.writer.shared())))
     }
 
-    /// Removes the events that [`Retention::Age`](crate::Retention::Age) no longer keeps, also if nothing is
-    /// being written. Call it between batches, about ten times in that age. As a stage, the journal calls it
-    /// on each timeout of its wait.
+    /// Removes the events that have expired under [`Retention::Age`](crate::Retention::Age), even if nothing
+    /// is being written. Call it between batches, about ten times per retention period. As a stage, the
+    /// journal calls it on each timeout of its wait strategy.
     ///
     /// Only whole segments are removed, so this starts a new segment once the current one has had events for
     /// a quarter of the age.
     ///
     /// # Errors
-    /// [`Error::Io`] if the journal can't be written. It refuses everything after that.
+    /// [`Error::Io`] if the journal can't be written. It rejects all operations after that.
     pub fn apply_retention(&mut self) -> Result<(), Error> {
         let is_ready = self.failed.is_none() && self.writer.is_idle();
         let Some(expiry) = self.expiry.as_mut().filter(|_| is_ready) else { return Ok(()) };
@@ -159,13 +160,14 @@ impl Journal {
     }
 
     /// Appends an event. With `end_of_batch` the batch is written and synced once; it is then as durable as
-    /// the [`SyncPolicy`] promises. A large batch is written in pieces before it ends.
+    /// the [`SyncPolicy`] promises. A large batch is written in chunks before it ends.
     ///
     /// This is for programs without a pipeline. In a pipeline whose batches may be rewound, use the journal
-    /// as a handler: it recognises events that come again.
+    /// as a handler: it recognises redelivered events.
     ///
     /// # Errors
-    /// [`Error`]. The batch isn't in the journal then, and the journal refuses everything after it.
+    /// [`Error`]. After an error the batch isn't in the journal, and the journal rejects all further
+    /// operations.
     #[inline(always)]
     pub fn append<T: Encode + ?Sized>(&mut self, event: &T, end_of_batch: bool) -> Result<(), Error> {
         self.append_with(end_of_batch, |into| event.encode(into))
@@ -174,7 +176,7 @@ impl Journal {
     /// Appends an event that this function encodes.
     ///
     /// # Errors
-    /// As [`append`](Self::append).
+    /// The same as [`append`](Self::append).
     #[inline(always)]
     pub fn append_with(
         &mut self,
@@ -205,7 +207,7 @@ impl Journal {
         self.writer.commit().map_err(|error| self.fails(error))
     }
 
-    /// Handles an event of a journal that has failed, or that is already stored.
+    /// Handles an event if the journal has failed, or if the event is already stored.
     #[cold]
     fn passes(
         &mut self,
@@ -224,23 +226,23 @@ impl Journal {
         recorded.map_err(|error| self.fails(error))
     }
 
-    /// Refuses everything from now on, and discards the batch.
+    /// Marks the journal as failed, and discards the batch.
     #[cold]
     pub(crate) fn fails(&mut self, error: Error) -> Error {
         self.failed.get_or_insert_with(|| error.to_string());
         self.writer.discard();
         if matches!(error, Error::Encode { .. } | Error::TooLarge { .. } | Error::EndMissed { .. }) {
-            // This is no error of the disk, so the disk should still accept a write. If it doesn't, the next
+            // This is not a disk error, so the disk should still accept a write. If it doesn't, the next
             // start finds some of the batch's events.
             let _ = self.writer.take_back();
         }
         error
     }
 
-    /// Closes the journal: makes everything durable and marks the journal as closed. Events of a batch that
-    /// hasn't ended are not in it.
+    /// Closes the journal: makes everything durable and marks the journal as closed. Events of an unfinished
+    /// batch are not stored.
     ///
-    /// Dropping the journal does the same, but hides errors.
+    /// Dropping the journal also closes it, but ignores errors.
     ///
     /// # Errors
     /// [`Error`]; also [`Error::Failed`] if the journal had failed before.
@@ -248,7 +250,7 @@ impl Journal {
         self.end()
     }
 
-    /// Ends the journal's threads and does nothing else, as if the process had died. For tests.
+    /// Stops the journal's threads and does nothing else, as if the process had died. For tests.
     #[cfg(feature = "faults")]
     #[doc(hidden)]
     pub fn abandon(mut self) {
@@ -280,7 +282,7 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }
-    // Without a sync for each batch, direct writes and filled segments gain nothing.
+    // Without a sync for each batch, direct writes and zero-filled segments gain nothing.
     let (filled, direct) = (options.sync != SyncPolicy::None, options.sync == SyncPolicy::Batch);
     let largest = options.segment_size;
     let mut factory = SegmentFactory { directory: directory.clone(), journal: 0, largest, filled, direct };

@@ -1,5 +1,5 @@
-//! A durable journal for event pipelines. As the first stage, it passes on only events that a power failure
-//! can't take away, and everything after it can be rebuilt from it.
+//! A durable journal for event pipelines. As the first stage, it passes on only events that will survive a
+//! power failure, so all downstream state can be rebuilt from it.
 //!
 //! ```
 //! use disruptor_journal::{Journal, Options, Reader};
@@ -20,20 +20,21 @@
 //! # }
 //! ```
 //!
-//! In a pipeline [`Journal`] is a handler, or `journal(&raw, end_of_batch) = journal.stage();`. The guide is
-//! `docs/library/journal.md`, the format byte by byte `docs/reference/journal-format.md`.
+//! In a pipeline, use [`Journal`] as a handler, or write `journal(&raw, end_of_batch) = journal.stage();`.
+//! `docs/library/journal.md` is the guide, and `docs/reference/journal-format.md` specifies the file format.
 //!
 //! # What is promised
-//! With [`SyncPolicy::Batch`], an event that a later stage has seen is on the disk. After a crash of the
-//! process or the machine, the journal holds every such event once and in order, and after them at most
-//! events of the batch that was being written. Any other damage is an error, and changes nothing.
+//! With [`SyncPolicy::Batch`], an event that a downstream stage has seen is on disk. After a crash of the
+//! process or the machine, the journal holds every such event exactly once and in order, possibly followed by
+//! events of the batch that was being written. Any other damage is reported as an error, and the files are
+//! left unchanged.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `journal` | the journal that is being written, also as a stage of a pipeline |
 //! | `lock` | keeps a second writer out |
 //! | `writer` | turns batches into frames and segments, with two helper threads |
-//! | `shared` | what the writer tells its helper, readers and followers |
+//! | `shared` | what the writer shares with its helper, readers and followers |
 //! | `replay`, `follow` | reads events from any sequence on, up to the end or at the live end |
 //! | `recover` | finds the end of the journal, torn tails and damage |
 //! | `snapshot`, `retention` | states that replays begin with, and which segments are kept |

@@ -8,18 +8,19 @@ use crate::error::Error;
 use crate::format::{frame, segment};
 use crate::retention::Retention;
 
-/// When events become durable, and so what a later stage can rely on.
+/// When events become durable, and so what a downstream stage can rely on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncPolicy {
-    /// At the end of each batch, with one `fdatasync`. A later stage sees only events that survive a power
-    /// failure. Batches grow while the disk is busy, which keeps the rate up.
+    /// At the end of each batch, with one `fdatasync`. Downstream stages see only events that will survive a
+    /// power failure. Batches grow while the disk is busy, which keeps throughput up.
     #[default]
     Batch,
     /// At this interval, on the journal's own thread; the stage does not wait. A crash of the process loses
     /// nothing. A power failure loses at most the events of one interval and one sync, and leaves no gap.
     Interval(Duration),
-    /// When the system chooses, when a segment is full, and when the journal is closed. A crash of the
-    /// process loses nothing. A power failure may lose any number of the last events, and leaves no gap.
+    /// When the kernel chooses, when a segment is full, and when the journal is closed. A crash of the
+    /// process loses nothing. A power failure may lose any number of the most recent events, but leaves no
+    /// gap.
     None,
 }
 
@@ -29,8 +30,9 @@ pub enum Check {
     /// All of it, so that any damage is found before anything is written.
     #[default]
     All,
-    /// The heads of all segments, and the last segments from where everything earlier was durable. For
-    /// journals too large to be read at each start. `verify` or a replay finds damage elsewhere.
+    /// The heads of all segments, and the last segments, starting from a point before which everything was
+    /// durable. Use it for journals that are too large to read at each start. `verify` or a replay finds
+    /// damage elsewhere.
     Tail,
 }
 
@@ -66,10 +68,10 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The least that `segment_size` may be: 16 KiB.
+    /// The minimum `segment_size`: 16 KiB.
     pub const SMALLEST_SEGMENT: u64 = 16 << 10;
 
-    /// The most that `segment_size` may be: 1 GiB.
+    /// The maximum `segment_size`: 1 GiB.
     pub const LARGEST_SEGMENT: u64 = 1 << 30;
 
     /// The default: one sync for each batch, segments of up to 256 MiB, everything kept, everything checked.
@@ -85,8 +87,9 @@ impl Options {
         self
     }
 
-    /// The largest size of a segment in bytes, and so of an event: a multiple of 4,096 from 16 KiB to 1 GiB;
-    /// 256 MiB by default. The first segments of a journal are smaller. Existing ones stay as they are.
+    /// The maximum size of a segment in bytes, which also limits the size of an event: a multiple of 4,096
+    /// from 16 KiB to 1 GiB; 256 MiB by default. The first segments of a journal are smaller. Existing
+    /// segments keep their size.
     #[must_use]
     pub fn segment_size(mut self, bytes: u64) -> Self {
         self.segment_size = bytes;
@@ -100,16 +103,16 @@ impl Options {
         self
     }
 
-    /// The most bytes that are kept for [`Tail::keep_from`](crate::Tail::keep_from), whatever the
-    /// [`Retention`] says.
+    /// The maximum number of bytes that are kept for [`Tail::keep_from`](crate::Tail::keep_from), regardless
+    /// of the [`Retention`].
     #[must_use]
     pub fn keep_at_most(mut self, bytes: u64) -> Self {
         self.keep_at_most = bytes;
         self
     }
 
-    /// The sequence of the first event of a new journal; 0 unless you say otherwise. A journal that exists
-    /// isn't changed.
+    /// The sequence of the first event of a new journal; 0 by default. It has no effect on an existing
+    /// journal.
     #[must_use]
     pub fn first_sequence(mut self, sequence: Sequence) -> Self {
         self.first_sequence = sequence;
@@ -130,9 +133,9 @@ impl Options {
         self
     }
 
-    /// The size at which a frame ends and the batch goes on in another one; 256 KiB by default. The batch
+    /// The size at which a frame ends and the batch continues in a new frame; 256 KiB by default. The batch
     /// still has one sync. With [`SyncPolicy::Batch`], frames are written before the batch ends once they
-    /// come to 1 MiB.
+    /// total 1 MiB.
     #[must_use]
     pub fn frame_size(mut self, bytes: usize) -> Self {
         self.frame_size = bytes;
@@ -152,29 +155,28 @@ impl Options {
         let (size, smallest, largest) = (self.segment_size, Self::SMALLEST_SEGMENT, Self::LARGEST_SEGMENT);
         if !(smallest..=largest).contains(&size) || !size.is_multiple_of(segment::HEAD) {
             return Err(Error::Options(format!(
-                "a segment cannot have {size} bytes: take a multiple of {} from {smallest} to {largest}",
+                "a segment cannot have {size} bytes: use a multiple of {} from {smallest} to {largest}",
                 segment::HEAD
             )));
         }
         if self.first_sequence < 0 {
             let first = self.first_sequence;
             return Err(Error::Options(format!(
-                "a journal can't begin with sequence {first}: take 0 or more"
+                "a journal can't begin with sequence {first}: use 0 or more"
             )));
         }
         if self.snapshots_kept == 0 {
-            return Err(Error::Options("at least one snapshot is kept: `snapshots_kept(1)`".to_owned()));
+            return Err(Error::Options("at least one snapshot must be kept: `snapshots_kept(1)`".to_owned()));
         }
         match self.sync {
             SyncPolicy::Interval(Duration::ZERO) => Err(Error::Options(
-                "an interval of no time: take `SyncPolicy::Batch`, or an interval of a millisecond or more"
-                    .to_owned(),
+                "the sync interval is zero: use `SyncPolicy::Batch`, or a millisecond or more".to_owned(),
             )),
             _ => Ok(()),
         }
     }
 
-    /// The most bytes of an event.
+    /// The maximum size of an event in bytes.
     pub(crate) fn most(&self) -> usize {
         (self.segment_size - segment::HEAD - frame::HEAD) as usize - frame::EVENT_HEAD - 8
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use disruptor_runtime::Sequence;
 
 /// How much of a journal is kept. Whole segments are removed, oldest first, and never the current one. Their
-/// files are used again.
+/// files are recycled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Everything.
@@ -14,11 +14,11 @@ pub enum Retention {
     All,
     /// Events that the oldest kept snapshot does not cover. Without a snapshot, everything.
     Snapshot,
-    /// At most this many bytes of segments, if the current one and the one before allow it. This may remove
-    /// events that no snapshot covers.
+    /// At most this many bytes of segments, unless the current and the previous segment alone exceed that.
+    /// This may remove events that no snapshot covers.
     Size(u64),
-    /// Events written within this time. This may remove events that no snapshot covers. Unless events keep
-    /// filling segments, it needs [`Journal::apply_retention`](crate::Journal::apply_retention).
+    /// Events written within this time. This may remove events that no snapshot covers. Unless new events
+    /// keep filling segments, you must call [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct SealedSegment {
 #[derive(Debug)]
 pub(crate) struct Expiry {
     age: Duration,
-    /// The segment's events at the last look.
+    /// The segment's events at the last check.
     events: Range<Sequence>,
     /// When the first and the last of them were noticed.
     noticed: (SystemTime, SystemTime),
@@ -48,12 +48,13 @@ impl Expiry {
     /// event is `first`.
     pub(crate) fn new(retention: Retention, current: &SealedSegment, first: Sequence) -> Option<Self> {
         let Retention::Age(age) = retention else { return None };
-        // Nobody knows when its first event was written. Assuming the worst keeps restarts from delaying it.
+        // It is unknown when its first event was written. Assuming the worst prevents restarts from delaying
+        // its expiry.
         Some(Self { age, events: first..current.end, noticed: (SystemTime::UNIX_EPOCH, current.ended) })
     }
 
-    /// Looks at the events of the current segment. If it is time to seal it, returns when the last one was
-    /// written, or a little later.
+    /// Checks the events of the current segment. If it is time to seal the segment, returns when the last
+    /// event was written, or a slightly later time.
     pub(crate) fn is_due(&mut self, events: Range<Sequence>, now: SystemTime) -> Option<SystemTime> {
         if events.start != self.events.start || self.events.is_empty() {
             self.noticed = (now, now);

@@ -8,7 +8,7 @@ use disruptor_runtime::Sequence;
 use crate::error::Error;
 use crate::format::progress::ProgressFile;
 
-/// How far the journal is written and durable, and what the helper has failed on.
+/// How far the journal is written and durable, and the helper's error, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// Everything below is written, so a crash of the process alone doesn't lose it.
@@ -21,7 +21,7 @@ pub(crate) struct Shared {
     pins: Mutex<Vec<u64>>,
     /// Retention keeps everything from this sequence on.
     kept_from: AtomicI64,
-    /// Tells other processes how far the journal is durable.
+    /// Publishes the durable position to other processes.
     progress: Option<Mutex<ProgressFile>>,
 }
 

@@ -12,8 +12,8 @@ use crate::shared::Shared;
 use crate::storage::{self, Directory, Entry};
 use crate::writer::HelperHandle;
 
-/// The snapshots of a journal. Clone it and send it to the thread that has the state, such as the last
-/// stage's.
+/// The snapshots of a journal. Clone it and send it to the thread that owns the state, such as the last
+/// stage's thread.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     directory: Directory,
@@ -44,17 +44,18 @@ impl Snapshots {
         Self { directory, journal, writer: None }
     }
 
-    /// Saves a state that covers exactly the events below `sequence`, by the journal's own numbers. It is on
-    /// the disk when this returns, and older snapshots may be removed. Without
-    /// [`SyncPolicy::Batch`](crate::SyncPolicy::Batch) those events are synced first.
+    /// Saves a state that covers exactly the events below `sequence`, in the journal's own numbering. It is
+    /// on disk when this returns, and older snapshots may be removed. Without
+    /// [`SyncPolicy::Batch`](crate::SyncPolicy::Batch), those events are synced first.
     ///
     /// # Errors
-    /// [`Error::NotDurable`] if the journal does not hold all of these events, or if this is not the
-    /// journal's writer any more; [`Error::Io`].
+    /// [`Error::NotDurable`] if the journal does not hold all of these events; [`Error::Options`] if this
+    /// handle came from a reader; [`Error::Helper`] if the events need a sync and the journal is closed;
+    /// [`Error::Io`].
     pub fn save(&self, sequence: Sequence, state: &[u8]) -> Result<(), Error> {
         let Some((shared, helper)) = &self.writer else {
             return Err(Error::Options(
-                "snapshots are saved by those who have them of the writer: `Journal::snapshots`".to_owned(),
+                "a reader can't save snapshots: use the handle from `Journal::snapshots`".to_owned(),
             ));
         };
         if (0..=shared.written()).contains(&sequence) && sequence > shared.durable() {
@@ -71,7 +72,7 @@ impl Snapshots {
             .and_then(|()| storage::sync(&file, &unfinished, "snapshot"))
             .and_then(|()| storage::rename(&unfinished, &path, "snapshot"));
         if written.is_err() {
-            // Half a snapshot is useless and takes space.
+            // A partial snapshot is useless and takes space.
             let _ = unfinished.remove();
         }
         written?;
@@ -91,8 +92,8 @@ impl Snapshots {
     /// The newest snapshot, if there is one.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if it is not whole: [`load`](Self::load) the one before, or remove the file to go
-    /// on without it.
+    /// [`Error::Damaged`] if it is not intact: [`load`](Self::load) the previous one, or remove the file to
+    /// continue without it.
     pub fn latest(&self) -> Result<Option<Snapshot>, Error> {
         self.list()?.last().map(|sequence| self.load(*sequence)).transpose()
     }
@@ -100,7 +101,7 @@ impl Snapshots {
     /// The snapshot of this sequence.
     ///
     /// # Errors
-    /// [`Error::Io`] if there is none, [`Error::Damaged`] if it is not whole.
+    /// [`Error::Io`] if there is none, [`Error::Damaged`] if it is not intact.
     pub fn load(&self, sequence: Sequence) -> Result<Snapshot, Error> {
         let path = Name::Snapshot(u64::try_from(sequence).unwrap_or(u64::MAX)).within(&self.directory);
         let state = read(&path, self.journal, sequence)?;

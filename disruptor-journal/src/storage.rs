@@ -20,8 +20,8 @@ use crate::error::Error;
 #[cfg(feature = "faults")]
 use disruptor_crash::disk;
 
-/// Makes a change of the disk by the open directory. Under a crash harness it goes through the harness's log,
-/// which knows files by their paths.
+/// Makes a change on disk, relative to the open directory. Under a crash harness it goes through the
+/// harness's log, which identifies files by their paths.
 macro_rules! change {
     ($logged:expr, $held:expr) => {{
         #[cfg(feature = "faults")]
@@ -32,7 +32,7 @@ macro_rules! change {
     }};
 }
 
-/// Names a step by what is done and how far it is.
+/// Names a step by its operation and its phase.
 macro_rules! point {
     ($path:expr, $what:expr, $when:literal) => {
         #[cfg(feature = "faults")]
@@ -54,7 +54,7 @@ pub(crate) fn write_at(
     write_to(file, None, path, what, bytes, offset)
 }
 
-/// The same, with direct writes where that is possible. `direct` is the same file.
+/// Like `write_at`, but with direct writes where possible. `direct` is the same file.
 #[inline]
 pub(crate) fn write_to(
     file: &File,
@@ -70,7 +70,7 @@ pub(crate) fn write_to(
         {
             crate::faults::writes(file, path, offset, bytes.len(), direct.is_some());
             if crate::faults::is_armed(path, what, "write.half") {
-                // Wherever that cuts a frame.
+                // Write half of the bytes, wherever that falls within a frame.
                 file.write_all_at(&bytes[..bytes.len() / 2], offset)?;
             }
             crate::faults::reached(path, what, "write.half")?;
@@ -104,39 +104,39 @@ pub(crate) fn sync(file: &File, path: &Path, what: &'static str) -> Result<(), E
     synced.map_err(Error::io("sync", path))
 }
 
-/// Has reads of a file pass by the system's memory, or not, where the file system can do that.
+/// Turns direct reads, which bypass the page cache, on or off, if the file system supports them.
 pub(crate) fn read_directly(file: &File, directly: bool) {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
         let flags = if directly { rustix::fs::OFlags::DIRECT } else { rustix::fs::OFlags::empty() };
-        // A file system that has no direct reads refuses the flag, or ignores it.
+        // A file system without direct reads rejects or ignores the flag.
         let _ = rustix::fs::fcntl_setfl(file, flags);
     }
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     let _ = (file, directly);
 }
 
-/// What Linux keeps and drops at a time of a file in memory: groups of up to 2^11 pages, each at a multiple
-/// of its size. No group lies in two parts of this size.
+/// The largest unit in which Linux caches and evicts a file: groups (folios) of up to 2^11 pages, each
+/// aligned to its size. No group crosses a multiple of this size.
 pub(crate) fn largest_group() -> u64 {
     (rustix::param::page_size() as u64) << 11
 }
 
-/// Has the system write what it holds of a part of a file, and drop it from memory, so that the part is read
-/// from the disk again. Pages that another process maps or reads just now stay.
+/// Makes the kernel write back part of a file and evict it from the page cache, so that it is read from the
+/// disk again. Pages that another process has mapped or is reading stay cached.
 ///
-/// After a failed write-back Linux still shows the pages that it could not write. On ext4, what is written to
-/// such a page again may not get to the disk either, although the sync succeeds: the page has to go first.
+/// After a failed write-back, Linux still serves the pages that it could not write. On ext4, a new write to
+/// such a page may not reach the disk either, although the sync succeeds: the page has to be evicted first.
 pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
-    // No page is dropped before it is written; one that cannot be written can go. If a live writer is
-    // concerned, its own sync reports the error as well.
+    // A dirty page is not evicted before it is written; a page whose write fails can be evicted. If a live
+    // writer is affected, its own sync also reports the error.
     let _ = sync(file, path, "doubtful");
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
-        // Only groups that lie wholly in the range are dropped.
+        // Only groups that are entirely within the range are evicted.
         let group = largest_group();
         let (from, end) = (range.start / group * group, range.end.next_multiple_of(group));
-        // A hint that is refused leaves the pages in memory, as on systems that know no such hint.
+        // If the hint is rejected, the pages stay cached, as they do on systems without such a hint.
         let _ = rustix::fs::fadvise(file, from, NonZeroU64::new(end - from), rustix::fs::Advice::DontNeed);
     }
     #[cfg(feature = "faults")]
@@ -159,8 +159,8 @@ pub(crate) fn is_linked(file: &File, path: &Path) -> Result<(), Error> {
 /// Returns the number of directory entries of a file.
 #[inline]
 fn count_links(file: &File) -> io::Result<u64> {
-    // Asks for nothing else. If somebody has asked for the time of the last change, Linux gives the next
-    // write a time of its own, and a sync after it takes half as long again.
+    // Requests nothing else. If anybody has queried the modification time, Linux gives the next write a fresh
+    // timestamp, and the following sync takes 50% longer.
     #[cfg(target_os = "linux")]
     if let Ok(found) =
         rustix::fs::statx(file, c"", rustix::fs::AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK)
@@ -204,7 +204,7 @@ pub(crate) fn sync_directory(directory: &Directory, what: &'static str) -> Resul
     synced().map_err(Error::io("sync the directory", directory.path()))
 }
 
-/// Creates a file to write. It replaces one that was not finished.
+/// Creates a file for writing, replacing an unfinished one.
 pub(crate) fn create(path: &Entry, what: &'static str) -> Result<File, Error> {
     let created = || -> io::Result<File> {
         point!(path, what, "create.before");
@@ -226,7 +226,7 @@ pub(crate) fn open_to_read(path: &Entry) -> Result<File, Error> {
     path.open(OFlags::RDONLY).map_err(Error::io("open", path))
 }
 
-/// The step at which an event has its place in the batch.
+/// The step at which an event has been added to the batch.
 #[inline(always)]
 pub(crate) fn claimed(path: &Path) -> Result<(), Error> {
     let claimed = || -> io::Result<()> {
@@ -236,7 +236,7 @@ pub(crate) fn claimed(path: &Path) -> Result<(), Error> {
     claimed().map_err(Error::io("write", path))
 }
 
-/// The step at which the writer goes on to another segment.
+/// The step at which the writer moves on to another segment.
 pub(crate) fn changed(path: &Path) -> Result<(), Error> {
     let changed = || -> io::Result<()> {
         point!(path, "segment", "changed");

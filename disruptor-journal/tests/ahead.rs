@@ -59,7 +59,7 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
         let batch = if round % 5 == 4 { 2000 } else { 150 };
         append(&mut journal, written..written + batch).expect("appended");
         written += batch;
-        // Timing decides which segments get a used file, and a segment may go while it is listed.
+        // Timing decides which segments get a recycled file, and a segment may be removed while it is listed.
         is_reused = is_reused
             || tools::list(scratch.path(), |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
     }
@@ -159,8 +159,8 @@ fn a_second_pipeline_can_use_the_journal_after_an_incomplete_batch() {
     }
 }
 
-/// After a retry the same events come again and must not be written again. The end of the batch makes them
-/// durable, whenever it comes.
+/// After a retry the same events are redelivered and must not be written again. The end of the batch makes
+/// them durable, whenever it arrives.
 #[test]
 fn a_retried_batch_is_written_once() {
     const BATCH: u64 = 2000;
@@ -229,7 +229,7 @@ fn a_batch_whose_end_was_missed_is_an_error_and_not_stored() {
     }
     Handler::<Vec<u8>>::on_batch_start(&mut journal, 1, 1);
     let missed = journal.on_event(&event(90), 90, true).expect_err("the journal missed the end of the batch");
-    assert!(missed.to_string().contains("ended without a word to the journal"), "{missed}");
+    assert!(missed.to_string().contains("missed the end of the batch"), "{missed}");
     assert_eq!(journal.durable(), 0);
     drop(journal);
     assert_eq!(read(scratch.path()).expect("whole").len(), 0);

@@ -49,7 +49,7 @@ fn every_failing_disk_operation_is_an_error_and_loses_no_durable_event() {
         let (error, acknowledged) = write_until_failure(&mut journal);
         let Error::Io { action: failed, source, .. } = &error else { panic!("{step}: {error}") };
         assert_eq!((*failed, source.raw_os_error()), (action, Some(errno)), "{step}");
-        // The journal never tries a failed step again.
+        // The journal never retries a failed step.
         faults::mend(scratch.path());
         assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))), "{step}");
         assert!(journal.close().is_err(), "{step}");
@@ -57,7 +57,7 @@ fn every_failing_disk_operation_is_an_error_and_loses_no_durable_event() {
         let all = acknowledged..=acknowledged + 10;
         assert!(all.contains(&(found.len() as i64)), "{step}: {} of {acknowledged}", found.len());
         assert_eq!(found, events(0..found.len() as i64), "{step}");
-        // When the disk works again, a new writer goes on.
+        // When the disk works again, a new writer resumes.
         let mut journal = small().open(scratch.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
         let next = journal.next_sequence();
         append(&mut journal, next..next + 400).expect("appended");
@@ -66,8 +66,8 @@ fn every_failing_disk_operation_is_an_error_and_loses_no_durable_event() {
     }
 }
 
-/// Leaves a journal with 30 durable events and more whose sync has failed: the files show those, but the disk
-/// doesn't have them.
+/// Leaves a journal with 30 durable events, followed by events whose sync has failed: those are readable from
+/// the files, but aren't on the disk.
 fn fail_a_sync(directory: &Path, sync: SyncPolicy) {
     faults::disk(directory);
     let mut journal = small().sync(sync).open(directory).expect("opened");
@@ -113,7 +113,7 @@ fn a_journal_reopened_after_a_failed_sync_keeps_all_durable_events() {
         fail_a_sync(scratch.path(), sync);
         let journal = small().sync(sync).open(scratch.path()).expect("opened");
         let durable = journal.durable();
-        // Its threads must end, or they would go on writing after the restart.
+        // Its threads must end, or they would continue writing after the restart.
         journal.abandon();
         faults::restart(scratch.path());
         assert_eq!(read(scratch.path()).expect("whole"), events(0..durable), "{sync:?}");
@@ -276,7 +276,7 @@ fn removing_the_journals_directory_is_an_error_of_the_next_write() {
         let directory = scratch.path().join("day");
         let mut journal = small().sync(sync).open(&directory).expect("opened");
         append(&mut journal, 0..30).expect("appended");
-        // Tries again if the journal's own thread has just made a segment there.
+        // Retries if the journal's own thread has just created a segment there.
         while let Err(error) = fs::remove_dir_all(&directory) {
             assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{error}");
         }
@@ -295,7 +295,7 @@ fn a_read_only_journal_can_be_read_and_refuses_writers() {
     fs::set_permissions(directory.join("lock"), fs::Permissions::from_mode(0o444)).expect("changed");
     let opened = small().open(&directory);
     if rustix::process::geteuid().is_root() {
-        // Permissions don't stop root, so the test simulates the system's error.
+        // Permissions don't stop root, so the test simulates the OS error.
         drop(opened.expect("root may"));
         faults::fail(&directory, "frame.write.before", 0, 30);
         let refused = small().open(&directory).expect_err("read-only").to_string();

@@ -34,7 +34,7 @@ impl Drop for SmallFileSystem {
     }
 }
 
-/// The system itself reports the errors here, not a simulation.
+/// The kernel itself reports the errors here, not a simulation.
 #[test]
 fn a_full_file_system_loses_no_durable_event() {
     let scratch = common::scratch();
@@ -52,7 +52,7 @@ fn a_full_file_system_loses_no_durable_event() {
     assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))));
     drop(journal);
     assert_eq!(read(&directory), acknowledged, "what was durable can be read");
-    // The full journal can be opened to read, and to write if there is room. With more room it goes on.
+    // The full journal can be opened to read, and to write if there is room. With more room it continues.
     drop(options().open(&directory).map_err(|error| assert!(matches!(error, Error::Io { .. }), "{error}")));
     disk.resize(80 << 20);
     let mut journal = options().open(&directory).expect("opened");

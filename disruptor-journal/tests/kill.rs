@@ -190,7 +190,7 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
             // The journal's own thread reaches a step more or less often depending on its timing, so the last
             // passes may be missing.
             if ran.signal.is_none() && pass > 1 {
-                // Readers make this sync, once for each look of a child that waits: any count is right.
+                // Readers make this sync, once for each poll of a waiting child, so any count is valid.
                 missed += u64::from(!step.starts_with("doubtful."));
                 continue;
             }
@@ -228,7 +228,7 @@ fn check(directory: &Path, ran: &ChildRun, what: &str) {
         let latest = reader.snapshots().latest().expect("whole").expect("what is gone was in a snapshot");
         assert!(latest.sequence >= first, "{what}");
     }
-    // The journal can go on.
+    // The journal can continue.
     let mut journal = small().open(directory).expect("opened");
     append(&mut journal, next..next + 200).expect("appended");
     drop(journal);
@@ -259,7 +259,7 @@ fn check_cut(copied: &Path, to: Sequence, what: &str) {
     }
 }
 
-/// Written events survive the end of the process, because the system still has them in memory.
+/// Written events survive the end of the process, because they are still in the page cache.
 #[test]
 fn a_killed_process_keeps_events_that_were_written_without_a_sync() {
     if env::var(DIRECTORY).is_ok() {

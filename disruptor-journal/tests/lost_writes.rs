@@ -1,8 +1,8 @@
-//! Disks that refuse writes for a while. File systems deal with that in different ways, and what they show
-//! afterwards can differ from what the disk has.
+//! Disks that reject writes for a while. File systems handle that in different ways, and what reads return
+//! afterwards can differ from what is on the disk.
 //!
-//! `ci/lost-writes` runs this. Each disk is a file in a small `tmpfs`, which first has no room for what the
-//! file system writes to it, and later has.
+//! `ci/lost-writes` runs this. Each disk is a file in a small `tmpfs`, which at first has no room for what
+//! the file system writes to it, and is enlarged later.
 
 use std::env;
 use std::fs::{self, File};

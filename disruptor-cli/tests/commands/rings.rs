@@ -61,5 +61,5 @@ fn tap_is_listed_with_its_observers_and_removed_once_its_process_has_gone() {
     std::fs::write(folder.path().join("disruptor.broken"), "text").expect("written");
     let (code, said, problem) = finish(folder.path(), &["clean"]);
     assert_eq!((code, &*said), (Some(1), "quotes, a tap: removed\n"));
-    assert!(problem.contains("disruptor.broken is no ring of this version: it is too short"), "{problem}");
+    assert!(problem.contains("disruptor.broken is not a ring of this version: it is too short"), "{problem}");
 }

@@ -1,4 +1,4 @@
-//! Undoing what no finished sync covers.
+//! Undoes every change that no completed sync covers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +11,7 @@ use super::log::{KEPT, LOG, Record};
 use crate::Error;
 use crate::random::Random;
 
-/// Bytes that a disk writes or loses together.
+/// The number of bytes that a disk writes or loses as a unit.
 const BLOCK: u64 = 4096;
 
 /// How many of the unsynced changes to undo.
@@ -19,11 +19,11 @@ const BLOCK: u64 = 4096;
 pub(crate) enum Forget {
     /// Everything.
     All,
-    /// A part that follows from the seed: any blocks of any file, and the last changes of directories.
+    /// A subset determined by the seed: any blocks of any file, and the most recent directory changes.
     Some(u64),
 }
 
-/// A change of bytes that no sync covers.
+/// A write that no sync covers.
 struct Write<'a> {
     before: u64,
     offset: u64,
@@ -52,7 +52,7 @@ pub(crate) fn forget(
         Forget::All => None,
         Forget::Some(seed) => Some(Random::new(seed)),
     };
-    // Files first: removed ones still have a name where they are kept.
+    // Files first: removed files still have a name in the directory where they are kept.
     let files = files(&[directory, &report.join(KEPT)])?;
     let is_ignored = |node: &u64| {
         let path = files.get(node).map(|path| path.to_string_lossy());
@@ -79,7 +79,7 @@ pub(crate) fn forget(
         .filter(|(record, covered)| !**covered && is_of_directory(record))
         .map(|(record, _)| record)
         .collect();
-    // File systems log changes of directories in order, so that the last ones are lost.
+    // File systems log directory changes in order, so it is the most recent ones that are lost.
     let lost = random.as_mut().map_or(changes.len(), |random| random.below(changes.len() + 1));
     for change in changes.iter().rev().take(lost) {
         undo_change(report, change)?;
@@ -140,7 +140,7 @@ fn files(directories: &[&Path]) -> Result<HashMap<u64, PathBuf>, Error> {
     Ok(found)
 }
 
-/// Brings a file back to what it was before some or all of these writes.
+/// Restores a file to its state before some or all of these writes.
 fn undo_writes(path: &Path, writes: &[Write<'_>], mut random: Option<&mut Random>) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let now = file.metadata()?.len();
@@ -178,7 +178,7 @@ fn restore(file: &File, write: &Write<'_>, bytes: Range<u64>) -> io::Result<()> 
     file.write_all_at(&old, bytes.start)
 }
 
-/// Takes back a change of a directory. One that was announced and never made leaves nothing to do.
+/// Undoes a directory change. If the change was logged but never made, there is nothing to do.
 fn undo_change(report: &Path, change: &Record<'_>) -> Result<(), Error> {
     let kept = |number: &u64| report.join(KEPT).join(number.to_string());
     let unless_missing = |result: io::Result<()>| match result {

@@ -1,8 +1,8 @@
 //! The undo log. Each record says how to undo a change and is written before that change is made.
 //!
-//! A record is its length (4 bytes, little-endian), a kind, numbers of 8 bytes, then byte strings with their
-//! lengths. The position of a record in the log is its number. A kill may cut the last record; then the
-//! program never made the change.
+//! A record consists of its length (4 bytes, little-endian), a kind, 8-byte numbers, and length-prefixed byte
+//! strings. A record's number is its position in the log. A kill may truncate the last record, in which case
+//! the program never made the change.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -21,19 +21,19 @@ pub(crate) const KEPT: &str = "kept";
 /// A change, or a sync that covers changes.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Record<'a> {
-    /// Bytes of a file are about to change. `before` is its length, `old` the present contents.
+    /// Bytes of a file are about to change. `before` is the file's length, `old` the current contents.
     Write { node: u64, before: u64, offset: u64, length: u64, old: &'a [u8] },
     /// A file or directory is about to be created.
     Create { path: &'a Path },
-    /// A file is about to be renamed; one that it replaces is kept under a number, if that isn't 0.
+    /// A file is about to be renamed. If `kept` isn't 0, the file that it replaces is kept under that number.
     Rename { from: &'a Path, to: &'a Path, kept: u64 },
     /// A file is about to be removed, and is kept.
     Remove { path: &'a Path, kept: u64 },
-    /// The change of this number is made.
+    /// The change with this number is complete.
     Done { step: u64 },
     /// A sync of a file has finished. It covers what was done before the record `begun`.
     Sync { node: u64, begun: u64 },
-    /// Does the same for the entries of a directory.
+    /// Like `Sync`, for the entries of a directory.
     SyncDirectory { path: &'a Path, begun: u64 },
 }
 
@@ -64,7 +64,7 @@ impl<'a> Record<'a> {
         encoded
     }
 
-    /// Reads the first record. None at the end of the log, or where a kill has cut it.
+    /// Reads the first record. Returns `None` at the end of the log, or where a kill has truncated it.
     pub(crate) fn decode(log: &mut &'a [u8]) -> Option<Self> {
         let length = u32::from_le_bytes(*log.first_chunk()?) as usize;
         let (record, rest) = log.split_at_checked(length)?;

@@ -1,10 +1,10 @@
 //! A disk that loses what was never synced.
 //!
-//! Each function does the plain operation. Under a [`Harness`](crate::Harness) it first writes how to undo it
-//! to a log outside the program's directory. After the program is killed, the harness undoes every change
-//! that no finished sync covers:
+//! Each function performs the plain operation. Under a [`Harness`](crate::Harness) it first writes an undo
+//! record to a log outside the program's directory. After the program is killed, the harness undoes every
+//! change that no completed sync covers:
 //!
-//! - data in a file is durable once a [`sync`] of the file that began later has finished;
+//! - data in a file is durable once a [`sync`] that began after the write has completed;
 //! - a created, renamed or removed file is durable once its directory was synced ([`sync_directory`]).
 //!
 //! Two threads must not write the same bytes of a file at the same time. Changes through memory maps can't be
@@ -22,17 +22,17 @@ pub(crate) use forget::{Forget, forget};
 pub(crate) use log::{KEPT, LOG};
 use log::{Log, Record, node};
 
-/// True under a [`Harness`](crate::Harness). Only then the functions of this module do more than the plain
-/// operation, so a program may do that in its own way otherwise.
+/// True under a [`Harness`](crate::Harness). Otherwise the functions of this module only perform the plain
+/// operation, so a program may bypass them.
 #[must_use]
 pub fn is_logged() -> bool {
     Log::of_session().is_some()
 }
 
-/// Creates a file to read and write. One that exists is emptied.
+/// Creates a file for reading and writing. An existing file is truncated.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn create(path: &Path) -> io::Result<File> {
     let open = || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
     let Some(log) = Log::of_session() else {
@@ -52,7 +52,7 @@ pub fn create(path: &Path) -> io::Result<File> {
 /// Writes all of `bytes` at `offset`.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     let writing = writing(file, offset, bytes.len() as u64)?;
     file.write_all_at(bytes, offset)?;
@@ -63,7 +63,7 @@ pub fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
 /// second handle for direct I/O. Call [`Change::done`] when they are written.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn writing(file: &File, offset: u64, length: u64) -> io::Result<Change> {
     let Some(log) = Log::of_session() else { return Ok(Change(None)) };
     let before = file.metadata()?.len();
@@ -76,7 +76,7 @@ pub fn writing(file: &File, offset: u64, length: u64) -> io::Result<Change> {
 /// Changes the length of a file.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn set_len(file: &File, length: u64) -> io::Result<()> {
     let before = file.metadata()?.len();
     let change = writing(file, length.min(before), length.abs_diff(before))?;
@@ -90,10 +90,10 @@ pub fn set_len(file: &File, length: u64) -> io::Result<()> {
 pub struct Change(Option<(&'static Log, u64)>);
 
 impl Change {
-    /// Notes that the change is written, so that a later sync makes it durable.
+    /// Records that the change is written, so that a later sync makes it durable.
     ///
     /// # Errors
-    /// Returns the system's error.
+    /// Returns the OS error.
     pub fn done(self) -> io::Result<()> {
         self.0.map_or(Ok(()), |(log, step)| log.done(step))
     }
@@ -102,19 +102,19 @@ impl Change {
 /// Syncs the data of a file, and its length.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn sync(file: &File) -> io::Result<()> {
-    // Under a harness the log alone decides what is durable, and a test needn't wait for the disk.
+    // Under a harness the log alone decides what is durable, and a test doesn't have to wait for the disk.
     let Some(log) = Log::of_session() else { return file.sync_data() };
     let begun = log.now();
     log.append(&Record::Sync { node: node(file)?, begun })?;
     Ok(())
 }
 
-/// Renames a file, and replaces one that has the new name.
+/// Renames a file, replacing any file with the new name.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     let Some(log) = Log::of_session() else { return fs::rename(from, to) };
     let kept = log.keep(to)?;
@@ -126,7 +126,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// Removes a file.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn remove(path: &Path) -> io::Result<()> {
     let Some(log) = Log::of_session() else { return fs::remove_file(path) };
     let kept = log.keep(path)?;
@@ -135,10 +135,10 @@ pub fn remove(path: &Path) -> io::Result<()> {
     log.done(step)
 }
 
-/// Creates a directory, whose parent exists.
+/// Creates a directory. Its parent must exist.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     let Some(log) = Log::of_session() else { return fs::create_dir(path) };
     let step = log.append(&Record::Create { path })?;
@@ -149,7 +149,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 /// Syncs the entries of a directory: which files it has, under which names.
 ///
 /// # Errors
-/// Returns the system's error.
+/// Returns the OS error.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let Some(log) = Log::of_session() else { return File::open(path)?.sync_all() };
     let begun = log.now();

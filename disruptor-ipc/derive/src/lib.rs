@@ -6,7 +6,7 @@ use syn::{
     Attribute, Data, DataEnum, DeriveInput, Error, Fields, Index, Member, Result, Type, parse_macro_input,
 };
 
-/// Checks that an event can lie in memory that several processes share, and describes its layout.
+/// Checks that an event can be stored in shared memory, and describes its layout.
 #[proc_macro_derive(Shareable)]
 pub fn shareable(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     expand(&parse_macro_input!(input as DeriveInput)).unwrap_or_else(|error| error.to_compile_error()).into()
@@ -28,7 +28,7 @@ fn expand(input: &DeriveInput) -> Result<TokenStream> {
         Data::Union(_) => return Err(Error::new_spanned(name, "a union can't be shared: write an enum")),
     };
     Ok(quote! {
-        // SAFETY: all fields are shareable, and each is checked where it lies.
+        // SAFETY: all fields are shareable, and each is checked at its offset.
         #[automatically_derived]
         unsafe impl ::disruptor_ipc::Shareable for #name { #body }
     })
@@ -102,7 +102,7 @@ fn of_struct(name: &Ident, fields: &Fields) -> TokenStream {
             #(#describe)*
         }
         unsafe fn is_valid(__place: *const Self) -> bool {
-            // SAFETY: the caller guarantees the same for the whole.
+            // SAFETY: the caller upholds the same contract for the whole value.
             unsafe { true #(&& #valid)* }
         }
         unsafe fn repair(
@@ -110,7 +110,7 @@ fn of_struct(name: &Ident, fields: &Fields) -> TokenStream {
             __field: ::core::option::Option<&str>,
             __fresh: *const Self,
         ) {
-            // SAFETY: the caller guarantees the same for the whole.
+            // SAFETY: the caller upholds the same contract for the whole value.
             unsafe { #(#repairs)* }
         }
     }

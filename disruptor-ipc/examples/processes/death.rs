@@ -21,7 +21,7 @@ pub(crate) fn play() -> bool {
     true
 }
 
-/// Returns the median and the longest time from a kill to the end of the pipeline, in milliseconds.
+/// Returns the median and the maximum time from a kill to the end of the pipeline, in milliseconds.
 pub(crate) fn kills(rounds: u64) -> Vec<f64> {
     let name = format!("death-{}", process::id());
     let round = |round: u64| {
@@ -33,7 +33,7 @@ pub(crate) fn kills(rounds: u64) -> Vec<f64> {
             .expect("it is there")
             .wait_ready(Duration::from_secs(20))
             .expect("the stage comes");
-        // Spreads the kills over the time between two looks at the process.
+        // Spreads the kills over the interval between two liveness checks.
         sleep(Duration::from_millis(5 + round * 37 % 100));
         let killed = Instant::now();
         stage.kill().expect("it is this program's own process");

@@ -1,4 +1,4 @@
-//! Passes events between real processes, and measures that:
+//! Passes events between real processes, and measures the result:
 //!
 //! ```sh
 //! cargo run --release -p disruptor-ipc --example processes -- ping-pong
@@ -7,9 +7,9 @@
 //! cargo run --release -p disruptor-ipc --example processes -- death
 //! ```
 //!
-//! The events have 64 bytes, the ring 4,096 slots, and every event is checked. The last line has the median
-//! and the percentiles 99 and 99.9 of a round trip in nanoseconds, or how many million events pass in a
-//! second. For `death` it has the median and the longest time until a kill is noticed, in milliseconds.
+//! The events have 64 bytes, the ring has 4,096 slots, and every event is checked. The last line shows the
+//! p50, p99 and p99.9 of a round trip in nanoseconds, or the throughput in millions of events per second. For
+//! `death` it shows the median and the maximum time until a kill is noticed, in milliseconds.
 
 mod death;
 mod own;

@@ -1,4 +1,4 @@
-//! The race of `disruptor-ipc` itself.
+//! The benchmark's contender for `disruptor-ipc` itself.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ impl Event {
 }
 
 disruptor! {
-    /// The hint matters if both cores are threads of one real core.
+    /// The hint matters if both cores are hyper-threads of one physical core.
     struct One;
     event: Event;
     ring: 4096;
@@ -64,7 +64,7 @@ fn reader(count: &'static AtomicU64) -> impl FnMut(&Event, Sequence, bool) + Sen
     }
 }
 
-/// Passes events by `disruptor-ipc`.
+/// Passes events through `disruptor-ipc`.
 pub(crate) struct Own;
 
 impl Contender for Own {
@@ -132,7 +132,7 @@ impl Contender for Own {
     }
 }
 
-/// Sends the next event when the answer to the last one comes.
+/// Sends the next event when the reply to the previous one arrives.
 struct Ping {
     producer: Option<OneProducer>,
     rounds: u64,
@@ -155,20 +155,20 @@ impl Handler<Event> for Ping {
     }
 
     fn on_event(&mut self, event: &Event, sequence: Sequence, _: bool) -> HandlerResult {
-        // A round includes reading the answer, whose cache line comes from the other core.
+        // A round includes reading the reply, whose cache line comes from the other core.
         event.check(sequence);
         self.times.push(self.sent.elapsed().as_nanos() as u64);
         if event.number + 1 < self.rounds {
             self.send(event.number + 1);
         } else {
-            // Ends the stream, and with it the answers.
+            // Ends the stream, and with it the replies.
             self.producer = None;
         }
         Ok(())
     }
 }
 
-/// Answers each event.
+/// Replies to each event.
 struct Pong(Option<OneProducer>);
 
 impl Handler<Event> for Pong {

@@ -1,4 +1,4 @@
-//! Measures events between processes: how long one takes there and back, and how many pass in a second.
+//! Measures events between processes: round-trip latency and throughput.
 
 use std::env;
 use std::io::{BufRead, BufReader};
@@ -17,11 +17,11 @@ pub(crate) trait Contender: Sync {
     /// Opens the ring as the reader with this index, calls `ready`, and then reads and checks all events.
     fn read(&self, reader: usize, events: u64, ready: &mut dyn FnMut());
 
-    /// Sends an event to the other process and waits for the answer, `rounds` times. Calls `ready` before the
-    /// first. Returns the time of each round in nanoseconds.
+    /// Sends an event to the other process and waits for the reply, `rounds` times. Calls `ready` before the
+    /// first round. Returns the time of each round in nanoseconds.
     fn ping(&self, rounds: u64, ready: &mut dyn FnMut()) -> Vec<u64>;
 
-    /// Answers each event of [`ping`](Self::ping).
+    /// Replies to each event from [`ping`](Self::ping).
     fn pong(&self, rounds: u64, ready: &mut dyn FnMut());
 }
 
@@ -44,7 +44,7 @@ impl Other {
         Self(child, says)
     }
 
-    /// Waits until the process says this.
+    /// Waits until the process prints this word.
     fn says(&mut self, word: &str) {
         let mut line = String::new();
         while line.trim() != word {
@@ -56,7 +56,7 @@ impl Other {
 
 impl Drop for Other {
     fn drop(&mut self) {
-        // It is this process's own child, and has usually ended.
+        // It is this process's own child, and has usually exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -87,7 +87,7 @@ pub(crate) fn race(name: &str, contender: &dyn Contender, shape: &str, events: u
     vec![events as f64 / begun.elapsed().as_secs_f64() / 1e6]
 }
 
-/// Plays a part in a process that [`race`] has started. Returns false if this is none.
+/// Runs a role in a process that [`race`] has started. Returns false in any other process.
 pub(crate) fn play(contenders: &[(&str, &dyn Contender)]) -> bool {
     let given: Vec<_> = env::args().skip(1).collect();
     let [name, part, number, events] = &given[..] else { return false };

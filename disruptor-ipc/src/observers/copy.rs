@@ -2,8 +2,7 @@
 
 /// Copies `bytes` bytes, of which some may be padding. Afterwards, all of them are ordinary bytes.
 ///
-/// The language gives padding no value, so that no ordinary code may read it as a number. The processor knows
-/// no such thing.
+/// Padding is uninitialized in Rust, so ordinary code must not read it as a number. The CPU has no such rule.
 ///
 /// # Safety
 /// `from` is valid for reads and `to` for writes of `bytes` bytes, and they don't overlap.

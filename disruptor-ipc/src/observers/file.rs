@@ -9,10 +9,10 @@ use memmap2::MmapRaw;
 use super::memory::Head;
 use crate::error::{Error, Owner};
 use crate::front::Kind;
-use crate::options::{FOLDER, Options};
+use crate::options::{DEFAULT_DIRECTORY, Options};
 use crate::segment::{PRODUCER, Segment, TAP_PREFIX, names};
 
-/// A [`Tap`](crate::Tap) as seen from outside: who has it, who holds it back, and whether it can go.
+/// A [`Tap`](crate::Tap) as seen from outside: who owns it, who holds it back, and whether it can be removed.
 pub struct TapFile {
     segment: Segment,
     memory: MmapRaw,
@@ -32,7 +32,7 @@ impl TapFile {
     /// Opens the tap with this name.
     ///
     /// # Errors
-    /// [`Error::NoRing`] if there is none, and others.
+    /// [`Error::NoRing`] if there is no such tap, among other errors.
     pub fn open(tap: impl Into<Options>) -> Result<Self, Error> {
         let Options { name, folder, .. } = tap.into();
         let Some(segment) = Segment::open(&folder, &name, Kind::Tap)? else {
@@ -47,10 +47,10 @@ impl TapFile {
 
     /// Returns the names of all taps in `/dev/shm`, in order.
     pub fn list() -> std::io::Result<Vec<String>> {
-        Self::list_in(FOLDER)
+        Self::list_in(DEFAULT_DIRECTORY)
     }
 
-    /// Returns the names of all taps in this folder, in order.
+    /// Returns the names of all taps in this directory, in order.
     pub fn list_in(folder: impl AsRef<Path>) -> std::io::Result<Vec<String>> {
         names(folder.as_ref(), TAP_PREFIX)
     }
@@ -73,7 +73,7 @@ impl TapFile {
         self.head().words.cursor()
     }
 
-    /// Returns the observers that hold back the pipeline. The others are unknown to the tap.
+    /// Returns the observers that hold back the pipeline. The tap doesn't know about any other observers.
     #[must_use]
     pub fn holders(&self) -> Vec<Holder> {
         let held =
@@ -85,10 +85,10 @@ impl TapFile {
         .collect()
     }
 
-    /// Removes the tap if its process has gone. Observers that still read it keep what it has.
+    /// Removes the tap if its process is gone. Observers that are still reading it keep access to its events.
     ///
     /// # Errors
-    /// [`Error::Owned`] with the process that has it.
+    /// [`Error::Owned`] with the process that owns it.
     pub fn remove(self) -> Result<(), Error> {
         let owner = self.owner();
         if owner.status.is_alive() {

@@ -30,7 +30,7 @@ impl<E> Memory<E> {
     /// The number of words that an event takes.
     pub(super) const WORDS: usize = size_of::<E>().div_ceil(size_of::<u64>());
 
-    /// Returns the size for this number of slots, unless no file can have it.
+    /// Returns the size for this number of slots, or `None` if it is too large for a file.
     pub(super) fn bytes(slots: usize) -> Option<usize> {
         let slots = slots.checked_mul((Copies::HEAD + Self::WORDS) * size_of::<u64>())?;
         slots.checked_add(size_of::<Head>()).filter(|bytes| *bytes < 1 << 62)

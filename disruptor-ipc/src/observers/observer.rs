@@ -12,12 +12,12 @@ use super::memory::{Memory, SEATS};
 use crate::error::Error;
 use crate::front::{Kind, SeatState};
 use crate::options::Options;
-use crate::segment::{LOOK, PRODUCER, Segment};
-use crate::watch::PERIOD;
+use crate::segment::{POLL_INTERVAL, PRODUCER, Segment};
+use crate::watch::LIVENESS_CHECK_INTERVAL;
 use crate::{Shape, Shareable};
 
-/// How an observer joins: from where, and whether it holds back the pipeline. A name is enough for one that
-/// reads new events and may miss some.
+/// How an observer joins: where it starts, and whether it holds back the pipeline. A name alone is enough for
+/// an observer that reads new events and may miss some.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Watch {
@@ -32,15 +32,15 @@ impl Watch {
         Self { options: tap.into(), from: None, holds: None }
     }
 
-    /// Begins with this sequence instead of the next event. Each sequence from there to the tap's oldest
+    /// Starts at this sequence instead of the next event. Every sequence between it and the tap's oldest
     /// event counts as missed.
     pub fn starting_at(mut self, sequence: Sequence) -> Self {
         self.from = Some(sequence);
         self
     }
 
-    /// Lets the pipeline wait for this observer, so that it misses nothing. If it holds back the pipeline for
-    /// longer than this at a time, it is left behind.
+    /// Makes the pipeline wait for this observer, so that it misses nothing. If it holds back the pipeline
+    /// for longer than `limit` at a time, it is left behind.
     pub fn holds_back(mut self, limit: Duration) -> Self {
         self.holds = Some(limit);
         self
@@ -65,7 +65,7 @@ impl From<Options> for Watch {
     }
 }
 
-/// Reads the events of a pipeline through its [`Tap`](crate::Tap). It gets copies.
+/// Reads copies of a pipeline's events through its [`Tap`](crate::Tap).
 pub struct Observer<E> {
     segment: Segment,
     memory: Memory<E>,
@@ -76,8 +76,8 @@ pub struct Observer<E> {
     from: Option<Sequence>,
     /// True once it has passed a copy from before that sequence.
     has_passed: bool,
-    /// When this last found the tap's process alive.
-    looked: Instant,
+    /// When the observer last found the tap's process alive.
+    last_seen_alive: Instant,
 }
 
 /// An event that an observer has read.
@@ -95,8 +95,8 @@ impl<E: Shareable> Observer<E> {
     /// Joins the tap with this name.
     ///
     /// # Errors
-    /// [`Error::NoRing`] if there is no such tap, [`Error::Differs`] if its events have another layout, and
-    /// others.
+    /// [`Error::NoRing`] if there is no such tap, and [`Error::Differs`] if its events have a different
+    /// layout, among other errors.
     pub fn open(watch: impl Into<Watch>) -> Result<Self, Error> {
         let Watch { options, from, holds } = watch.into();
         let (segment, from) = (find(&options)?, from.map(|from| from.max(0)));
@@ -106,7 +106,7 @@ impl<E: Shareable> Observer<E> {
         let reader = TapReader::join(memory.copies(), from, seat);
         segment.keep_seats();
         let event = vec![0; Memory::<E>::WORDS].into();
-        Ok(Self { segment, memory, reader, event, from, has_passed: false, looked: Instant::now() })
+        Ok(Self { segment, memory, reader, event, from, has_passed: false, last_seen_alive: Instant::now() })
     }
 
     /// True while the pipeline waits for this observer. It stays false once the observer was left behind.
@@ -115,7 +115,7 @@ impl<E: Shareable> Observer<E> {
         self.reader.holds_back(self.memory.copies())
     }
 
-    /// Returns the next event, or `None` if there is none within the limit.
+    /// Returns the next event, or `None` if none arrives within `limit`.
     ///
     /// # Errors
     /// [`Error::Ended`] after the last event of the stream, [`Error::TapDied`] after the last event of a tap
@@ -127,7 +127,7 @@ impl<E: Shareable> Observer<E> {
         }
     }
 
-    /// Does the same as [`next`](Self::next) when there is no event yet.
+    /// The slow path of [`next`](Self::next), for when there is no event yet.
     fn wait(&mut self, limit: Duration) -> Result<Option<Observed<E>>, Error> {
         let (begun, mut polls) = (Instant::now(), 0_u32);
         loop {
@@ -146,7 +146,9 @@ impl<E: Shareable> Observer<E> {
                 ..100 => std::hint::spin_loop(),
                 100..200 => thread::yield_now(),
                 // A tap that dies wakes nobody.
-                _ => self.reader.sleep(self.memory.copies(), left.min(PERIOD), &|| self.has_ended()),
+                _ => self
+                    .reader
+                    .sleep(self.memory.copies(), left.min(LIVENESS_CHECK_INTERVAL), &|| self.has_ended()),
             }
         }
     }
@@ -177,20 +179,20 @@ impl<E: Shareable> Observer<E> {
         Some(seen)
     }
 
-    /// Returns why no more events come, if that is so. Looks only now and then whether the tap's process
-    /// lives.
+    /// Returns why no more events will arrive, if that is the case. It checks only periodically whether the
+    /// tap's process is alive.
     fn end(&mut self, now: Instant) -> Option<Error> {
         let (mut has_died, mut has_left) = (false, false);
-        if now.duration_since(self.looked) >= PERIOD {
+        if now.duration_since(self.last_seen_alive) >= LIVENESS_CHECK_INTERVAL {
             has_died = self.segment.is_dead(PRODUCER);
-            // So does a tap that is dropped before its pipeline has begun.
+            // A tap that is dropped before its pipeline has started also leaves its seat.
             has_left = self.segment.seat(PRODUCER).state() == SeatState::Left;
             if !has_died && !has_left {
-                self.looked = now;
+                self.last_seen_alive = now;
             }
         }
         let tap = || self.segment.name.clone();
-        // Read after the look, as a process may end the stream and exit.
+        // Read after the liveness check, because a process may end the stream and then exit.
         if self.has_ended() || has_left {
             Some(Error::Ended { ring: tap() })
         } else if has_died {
@@ -203,7 +205,7 @@ impl<E: Shareable> Observer<E> {
 
     /// True once the tap has copied the last event of its stream.
     fn has_ended(&self) -> bool {
-        // Acquire: pairs with `Segment::tell`, so the last cursor is there.
+        // Acquire: pairs with `Segment::tell`, so the last cursor is visible.
         self.segment.front.header().state.load(Ordering::Acquire) != 0
     }
 }
@@ -218,7 +220,7 @@ fn take_seat(segment: &Segment) -> Result<usize, Error> {
     Err(Error::TooManyObservers { ring: segment.name.clone(), most: SEATS })
 }
 
-/// Opens a tap. Waits for one whose process lives, as long as the options say.
+/// Opens a tap. Waits for a tap with a live process for as long as the options allow.
 fn find(options: &Options) -> Result<Segment, Error> {
     let begun = Instant::now();
     loop {
@@ -227,7 +229,7 @@ fn find(options: &Options) -> Result<Segment, Error> {
         if lives || options.wait.is_none_or(|limit| begun.elapsed() >= limit) {
             return found.ok_or_else(|| Error::NoRing { ring: options.name.clone() });
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

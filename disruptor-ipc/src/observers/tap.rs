@@ -16,8 +16,8 @@ use crate::options::Options;
 use crate::segment::{PRODUCER, Segment};
 use crate::{Shape, Shareable};
 
-/// How long a tap sleeps at most while an observer holds it back.
-const PAUSE: Duration = Duration::from_millis(1);
+/// The maximum time that a tap sleeps while an observer holds it back.
+const MAX_SLEEP: Duration = Duration::from_millis(1);
 
 /// A stage through which [observers](crate::Observer) see the events of a pipeline. Observers aren't
 /// declared, and come and go at any time.
@@ -39,8 +39,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// Order it after the stages whose results the observers should see. It works in pipelines of one process,
-/// too. Each event costs a copy.
+/// Place it after the stages whose results the observers should see. It also works in single-process
+/// pipelines. Each event costs one copy.
 pub struct Tap<E> {
     segment: Segment,
     memory: Memory<E>,
@@ -50,15 +50,15 @@ pub struct Tap<E> {
 }
 
 impl<E: Shareable> Tap<E> {
-    /// Creates a tap with this name. Observers may be `slots` events behind, or a few more.
+    /// Creates a tap with this name. Observers may lag by `slots` events, or slightly more.
     ///
     /// # Errors
-    /// [`Error::Owned`] if a living process has a tap with this name, and others.
+    /// [`Error::Owned`] if a live process has a tap with this name, among other errors.
     pub fn create(options: impl Into<Options>, slots: usize) -> Result<Self, Error> {
         let options = options.into();
         let too_large = || {
             let source = io::Error::other(format!("{slots} slots are too many: choose fewer"));
-            Error::System { ring: options.name.clone(), action: "get memory for it", source }
+            Error::System { ring: options.name.clone(), action: "allocate memory for it", source }
         };
         let slots = slots.max(2).checked_next_power_of_two().ok_or_else(too_large)?;
         let text = Shape::of::<E>().lines().join("\n");
@@ -76,15 +76,15 @@ impl<E: Shareable> Tap<E> {
         Ok(Self { segment, memory, writer: TapWriter::default(), event: vec![0; Memory::<E>::WORDS].into() })
     }
 
-    /// Waits until no observer needs the slot of the next copy. Leaves behind those that have died, or that
-    /// hold back the pipeline for too long.
+    /// Waits until no observer needs the slot of the next copy. Leaves behind observers that have died, or
+    /// that hold back the pipeline for too long.
     #[cold]
     fn make_room(&mut self) {
         let (begun, mut pause) = (Instant::now(), Duration::ZERO);
         let mut is_lost = |seat: usize, limit| begun.elapsed() >= limit || self.segment.is_dead(seat + 1);
         while !self.writer.make_room(self.memory.copies(), &mut is_lost) {
             thread::sleep(pause);
-            pause = (pause * 2).clamp(Duration::from_micros(10), PAUSE);
+            pause = (pause * 2).clamp(Duration::from_micros(10), MAX_SLEEP);
         }
     }
 }

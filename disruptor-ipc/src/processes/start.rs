@@ -16,7 +16,7 @@ use crate::event::Shareable;
 use crate::front::{Kind, Parts, SeatState};
 use crate::options::{OnDeath, Options};
 use crate::ring::Ring;
-use crate::segment::{HAND_OVER, LOOK, PRODUCER, Segment};
+use crate::segment::{HANDOVER_TIMEOUT, POLL_INTERVAL, PRODUCER, Segment};
 use crate::{point, watch};
 
 type Created<S, I, E, P, W, const N: usize, const COUNT: usize> =
@@ -116,7 +116,7 @@ where
     Ok(started)
 }
 
-/// Opens a ring whose stream hasn't ended, and waits for it as long as the options say.
+/// Opens a ring whose stream hasn't ended, and waits for it for as long as the options allow.
 fn find(options: &Options) -> Result<Ring, Error> {
     let begun = Instant::now();
     loop {
@@ -130,15 +130,15 @@ fn find(options: &Options) -> Result<Ring, Error> {
         let has_ended = ring.as_ref().is_some_and(|ring| ring.has_ended() || ring.is_left());
         match ring {
             Some(ring) if !has_ended => return Ok(ring),
-            _ if options.wait.is_some_and(|limit| begun.elapsed() < limit) => thread::sleep(LOOK),
+            _ if options.wait.is_some_and(|limit| begun.elapsed() < limit) => thread::sleep(POLL_INTERVAL),
             Some(_) => return Err(Error::Ended { ring: options.name.clone() }),
             None => return Err(Error::NoRing { ring: options.name.clone() }),
         }
     }
 }
 
-/// Waits until the living processes have noticed each death that ends the pipeline. A quick restart would
-/// otherwise hide it.
+/// Waits until the live processes have noticed each death that ends the pipeline. A quick restart would
+/// otherwise hide the death.
 fn wait_for_declared_end(ring: &Ring) {
     let (segment, begun) = (ring.segment(), Instant::now());
     let is_pending = |seat: usize| {
@@ -151,10 +151,10 @@ fn wait_for_declared_end(ring: &Ring) {
     };
     while (0..segment.front.seats().len()).any(is_pending)
         && has_running_process(ring)
-        && begun.elapsed() < HAND_OVER
+        && begun.elapsed() < HANDOVER_TIMEOUT
     {
         segment.front.header().news.raise();
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -163,12 +163,13 @@ fn has_running_process(ring: &Ring) -> bool {
     ring.others().any(|owner| owner.status == Status::Alive)
 }
 
-/// Returns true if this process can go on with a ring that others have left, and takes the producer's seat
-/// then. Returns false if the ring may be replaced.
+/// Returns true, and takes the producer's seat, if this process can resume a ring that others have left
+/// behind. Returns false if the ring may be replaced.
 fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     let segment = ring.segment();
     wait_for_declared_end(ring);
-    // A ring that all have left isn't taken, so that nobody attaches to it because of that.
+    // Don't take a ring that all processes have left, because taking it could make another process attach to
+    // it.
     if ring.has_ended() || ring.is_left() {
         return Ok(false);
     }
@@ -183,10 +184,10 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         return Ok(true);
     }
     if let Some(claims) = Claims::of::<P>().filter(|_| !is_open && differs.is_none()) {
-        // Until then, open claims count as events that are left.
-        // SAFETY: the ring was made with the same declaration, and this process has the producer's seat.
+        // Until they are ended, open claims count as unhandled events.
+        // SAFETY: the ring was created with the same declaration, and this process has the producer's seat.
         unsafe { claims.end(segment)? };
-        // The producers may have died before they told the others.
+        // The producers may have died before they notified the other processes.
         segment.tell(News::Closing);
     }
     let begun = Instant::now();
@@ -200,13 +201,13 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         {
             return Ok(false);
         }
-        // Stages that still run are about to end. And an inspector that has the ring open for a moment must
-        // not keep it from being discarded.
+        // Stages that are still running are about to end. Also, an inspector that has the ring open for a
+        // moment must not prevent it from being discarded.
         let stays = !options.discard && (unhandled.is_some() && !runs || differs.is_some());
-        if stays || begun.elapsed() > HAND_OVER {
+        if stays || begun.elapsed() > HANDOVER_TIMEOUT {
             break unhandled;
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     };
     let living = ring.owners().into_iter().skip(1).find(|owner| owner.status.is_alive());
     Err(match (differs, living, unhandled) {
@@ -233,14 +234,15 @@ where
     W: Wait,
 {
     let (topology, has_producer, ring) = (pipeline.topology(), wanted.producer, || segment.name.clone());
-    // SAFETY: the ring was made with the same declaration and the same layout of events, and these are
+    // SAFETY: the ring was created with the same declaration and the same layout of events, and these are
     // shareable.
     let placed = unsafe { pipeline.place(Arc::clone(segment) as _, wanted) };
     let mut placed = placed.map_err(|error| refused(segment, error))?;
     if segment.is_new {
         placed.note_roles();
     } else if let Some((there, here)) = placed.difference() {
-        // The events don't depend on waits and threads, so a new build can go on once the old one has gone.
+        // The events don't depend on wait strategies and threads, so a new build can resume once the old one
+        // is gone.
         if !(has_producer && segment.is_alone()) {
             return Err(Error::Differs { ring: ring(), there, here });
         }
@@ -266,7 +268,7 @@ where
                 return Err(Error::HalfWritten { ring, stage, field: field.unwrap_or("event").to_owned() });
             }
             // SAFETY: this process has the stage's seat, and only the stage writes these fields. The fresh
-            // event is one.
+            // event is a valid value.
             unsafe { placed.repair(word, &mut |event, fresh| E::repair(event, field, fresh)) };
         }
     }
@@ -284,8 +286,8 @@ fn check_names(topology: &Topology, options: &Options) -> Result<(), Error> {
     }
 }
 
-/// Refuses to skip a stage that writes: others would get what it had half written, and values of earlier
-/// laps.
+/// Refuses to skip a stage that writes: other stages would get its half-written data, and stale values from
+/// earlier laps.
 fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
     for stage in topology.stages.iter().filter(|stage| options.on_death_of(stage.name) == OnDeath::Skip) {
         if let Some(access) = stage.access.iter().find(|access| access.starts_with("&mut ")) {
@@ -295,7 +297,7 @@ fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes down what happens when processes die.
+/// Records the policy for each process's death.
 fn declare_deaths(segment: &Segment, topology: &Topology, options: &Options) {
     use std::sync::atomic::Ordering::Relaxed;
     // Relaxed: the ring has no name yet.

@@ -1,8 +1,8 @@
-//! Which process has which part of a ring, and whether it lives.
+//! Which process owns which part of a ring, and whether it is alive.
 //!
-//! A process gets a seat by locking its byte alone. If it then runs the part, it changes that to a shared
-//! lock, which keeps others out just as well. So a process that only deals with a death doesn't look like the
-//! owner.
+//! A process gets a seat by taking an exclusive lock on its byte. If it then runs the part, it downgrades to
+//! a shared lock, which keeps others out just as well. A process that is only handling a death therefore
+//! doesn't look like the owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,17 +11,18 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::{HAND_OVER, Segment};
+use super::{HANDOVER_TIMEOUT, Segment};
 use crate::error::{Error, Owner, Status};
 use crate::front::{Seat, SeatState};
 use crate::locks::{self, Lock};
 use crate::options::OnDeath;
 use crate::point;
 
-/// How long another process may have locked the seat of a dead one before it says so in the seat's state.
-const LOOK_AT_A_DEATH: Duration = Duration::from_millis(50);
+/// How long another process may hold the lock on a dead process's seat before it updates the seat's state.
+const DEATH_HANDLING_GRACE: Duration = Duration::from_millis(50);
 
-/// What a seat said before this process took it. A start that fails puts it back, so that it hides no death.
+/// A seat's contents before this process took it. A failed start restores them, so that it doesn't hide a
+/// death.
 #[derive(Clone, Copy)]
 pub(super) struct Before {
     state: SeatState,
@@ -33,14 +34,15 @@ impl Segment {
         &self.front.seats()[seat]
     }
 
-    /// Takes a seat for this process. Fails if another living process has it.
+    /// Takes a seat for this process. Fails if another live process has it.
     pub(crate) fn take(&self, seat: usize) -> Result<(), Error> {
         let begun = Instant::now();
         while !self.try_take(seat, SeatState::Taken)? {
             let held = self.seat(seat);
-            // Another process may just be leaving, or looking at a death, or skips events for the dead one.
+            // Another process may be leaving, handling a death, or skipping events on behalf of the dead
+            // process.
             let is_kept = held.state() != SeatState::Taken || has_ended(held.pid.load(Ordering::Relaxed));
-            if begun.elapsed() > if is_kept { HAND_OVER } else { LOOK_AT_A_DEATH } {
+            if begun.elapsed() > if is_kept { HANDOVER_TIMEOUT } else { DEATH_HANDLING_GRACE } {
                 return Err(Error::Owned { ring: self.name.clone(), owner: self.owner(seat) });
             }
             if is_kept {
@@ -53,7 +55,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Takes a seat that no living process has. Returns false if one has it.
+    /// Takes a seat that no live process has. Returns false if one has it.
     pub(crate) fn try_take(&self, seat: usize, state: SeatState) -> Result<bool, Error> {
         let locked = locks::lock(&self.file, seat).map_err(|source| self.refused("lock it", source))?;
         if locked {
@@ -73,7 +75,7 @@ impl Segment {
 
     /// Shows the others that this process runs the part of a seat that it has, or skips events for it.
     pub(crate) fn occupy(&self, seat: usize) {
-        // Nobody else can have a lock there. If the system refuses, the part only looks dead.
+        // Nobody else can hold a lock there. If the call fails, the part merely looks dead.
         let _ = locks::share(&self.file, seat);
     }
 
@@ -100,7 +102,7 @@ impl Segment {
         Some(done)
     }
 
-    /// Gives back a seat.
+    /// Releases a seat.
     pub(crate) fn give_back(&self, seat: usize, state: SeatState) {
         self.seat(seat).set(state);
         self.mine().remove(&seat);
@@ -113,7 +115,7 @@ impl Segment {
         // Owners of older versions keep their first lock.
         let is_free =
             |lock: Option<Lock>| lock != Some(Lock::Shared) && (lock.is_none() || self.front.is_current());
-        // The state is read again, as the process may have left between the first two looks.
+        // The state is read again, because the process may have left between the first two checks.
         is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()
     }
 
@@ -139,7 +141,7 @@ impl Segment {
         }
     }
 
-    /// Takes away the ring's name, unless a process has a seat. No process can take one before this segment
+    /// Unlinks the ring's name, unless a process has a seat. No process can take a seat before this segment
     /// is dropped.
     pub(crate) fn unlink_if_unused(&self) -> Result<(), Error> {
         let begun = Instant::now();
@@ -147,7 +149,10 @@ impl Segment {
             while !locks::lock(&self.file, seat).map_err(|source| self.refused("lock it", source))? {
                 let owner = self.owner(seat);
                 // A process keeps its lock for a moment after it has left.
-                if owner.status.is_alive() || owner.status == Status::Skipped || begun.elapsed() > HAND_OVER {
+                if owner.status.is_alive()
+                    || owner.status == Status::Skipped
+                    || begun.elapsed() > HANDOVER_TIMEOUT
+                {
                     return Err(Error::Owned { ring: self.name.clone(), owner });
                 }
                 std::thread::sleep(Duration::from_millis(1));
@@ -159,7 +164,7 @@ impl Segment {
 
     /// Returns the process that has a seat, or had it last.
     pub(crate) fn owner(&self, seat: usize) -> Owner {
-        // The state comes second: another process may note the death during the look at the lock.
+        // The state is read second: another process may record the death while the lock is being checked.
         let (is_dead, words) = (self.is_dead(seat), self.seat(seat));
         let (state, pid) = (words.state(), words.pid.load(Ordering::Relaxed));
         let status = match state {
@@ -191,7 +196,7 @@ impl Drop for Segment {
                     seat.set(state);
                 }
                 (SeatState::Taken, None) => seat.set(SeatState::Left),
-                // This process has kept it for a dead one. Another goes on with that.
+                // This process was holding the seat for a dead process. Another process takes that over.
                 _ => {}
             }
         }
@@ -205,7 +210,7 @@ pub(crate) fn is_stopped(pid: u32) -> bool {
     matches!(state(pid), Some('T' | 't'))
 }
 
-/// True if the process has ended, even if its parent hasn't taken note of that.
+/// True if the process has exited, even if its parent hasn't reaped it.
 fn has_ended(pid: u32) -> bool {
     matches!(state(pid), None | Some('Z' | 'X'))
 }
@@ -230,7 +235,7 @@ mod tests {
         let looks = looks.expect("there is room");
         looks.link(None).expect("the name is free");
         let other = Segment::open(folder.path(), "seats", Kind::Tap).expect("it opens").expect("it is there");
-        // As a process leaves it that has died.
+        // This is the state that a dead process leaves behind.
         looks.seat(0).set(SeatState::Taken);
         assert!(locks::lock(&other.file, 0).expect("a lock"));
         assert_eq!(looks.owner(0).status, Status::Dead);

@@ -23,7 +23,7 @@ pub enum Error {
         /// The file with the trace.
         trace: PathBuf,
     },
-    /// A replay has another trace.
+    /// A replay produced a different trace.
     #[error("the replay differs: {0}")]
     Differs(#[from] Difference),
     /// A condition of the schedule doesn't hold.
@@ -31,11 +31,11 @@ pub enum Error {
     Condition {
         /// The index of the step.
         at: usize,
-        /// Whether the schedule needs the condition or promises it.
+        /// Whether it is a precondition or a postcondition.
         when: When,
         /// The condition.
         condition: Condition,
-        /// What is the case instead.
+        /// What was found instead.
         found: String,
     },
     /// A step makes no sense here.
@@ -48,7 +48,7 @@ pub enum Error {
         /// Why.
         reason: &'static str,
     },
-    /// A process has ended by itself.
+    /// A process has exited unexpectedly.
     #[error("step {at}: the process of `{process}` has ended by itself ({status}): {output}")]
     Process {
         /// The index of the step.
@@ -57,18 +57,18 @@ pub enum Error {
         process: String,
         /// How it has ended.
         status: String,
-        /// The end of what it has printed.
+        /// The tail of its output.
         output: String,
     },
     /// A process can't be started, or its reports can't be read.
     #[error(transparent)]
     Harness(#[from] disruptor_crash::Error),
-    /// The system has refused something.
+    /// An OS call failed.
     #[error("can't {action}: {error}")]
     System {
-        /// What was refused.
+        /// The operation that failed.
         action: &'static str,
-        /// The system's error.
+        /// The OS error.
         error: io::Error,
     },
 }

@@ -37,18 +37,19 @@ impl FaultTest {
         }
     }
 
-    /// Returns a test whose processes run this test function of the running program. It should return at once
-    /// if [`Part::of_process`](super::Part::of_process) is `None`, as when the test runs by itself.
+    /// Returns a test whose processes run this test function of the running binary. The function should
+    /// return immediately if [`Part::of_process`](super::Part::of_process) is `None`, which is the case when
+    /// the test runs on its own.
     ///
     /// # Panics
-    /// If the system doesn't know the path of the running program.
+    /// If the path of the running executable can't be determined.
     #[must_use]
     pub fn of_test(name: &str) -> Self {
         let program = std::env::current_exe().expect("the running test has a path");
         Self::new(program, [name, "--exact", "--nocapture", "--test-threads=1"])
     }
 
-    /// Adds a stage, which gets a process of its own.
+    /// Adds a stage, which gets its own process.
     #[must_use]
     pub fn stage(mut self, name: &str) -> Self {
         self.stages.push(name.to_owned());
@@ -69,7 +70,7 @@ impl FaultTest {
         self
     }
 
-    /// Sets how long nothing may happen while a process has something to do. The default is one minute.
+    /// Sets how long a process with work to do may make no progress. The default is one minute.
     #[must_use]
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
@@ -94,7 +95,7 @@ impl FaultTest {
         schedule::ordered(seed, 40, &self.processes(), &self.reporting_stages())
     }
 
-    /// Makes a schedule from a seed, with 40 faults while events flow.
+    /// Makes a schedule from a seed, with 40 faults while the pipeline runs.
     #[must_use]
     pub fn free(&self, seed: u64) -> Schedule {
         schedule::free(seed, 40, &self.processes())
@@ -103,7 +104,7 @@ impl FaultTest {
     /// Runs a schedule and checks the rules.
     ///
     /// # Errors
-    /// [`Error::Broken`] with the broken rule and the file of the trace; others if a condition or a process
+    /// [`Error::Broken`] with the broken rule and the trace file; other errors if a condition or a process
     /// fails.
     pub fn run(&self, schedule: &Schedule) -> Result<Trace, Error> {
         let trace = self.record(schedule)?;

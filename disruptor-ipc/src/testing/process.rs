@@ -22,7 +22,7 @@ pub(super) const RING: &str = "DISRUPTOR_FAULTS_RING";
 /// Set if the processes run freely.
 pub(super) const FREE: &str = "DISRUPTOR_FAULTS_FREE";
 
-/// What the test tells a process.
+/// A command from the test to a process.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Order {
     Attach,
@@ -41,7 +41,7 @@ pub(super) enum Order {
     Look,
 }
 
-/// What a process tells the test.
+/// A report from a process to the test.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     /// A handler has an event, and waits until it may take it.
@@ -112,8 +112,8 @@ impl Part {
         &self.0.name
     }
 
-    /// Reports that a handler has this event, with what the trace shall say about it. In ordered runs it
-    /// waits until a step lets the handler go on. Call it first in the handler.
+    /// Reports that a handler has received this event, with the text to record in the trace. In ordered runs
+    /// it waits until a step lets the handler proceed. Call it first in the handler.
     pub fn handle(&self, sequence: Sequence, said: impl Display) {
         if !self.0.is_free {
             let mut state = self.state();
@@ -130,7 +130,7 @@ impl Part {
     /// attaches the stage. `write` also gets the sequence of the event.
     ///
     /// # Panics
-    /// If the pipeline fails, so that the process doesn't end well.
+    /// If the pipeline fails, so that the process exits with an error.
     pub fn play<T>(&self, pipeline: T, write: impl FnMut(&mut <T::Producer as Publisher>::Event, Sequence))
     where
         T: Processes<Event: Shareable, Producer: Publisher>,
@@ -212,7 +212,7 @@ impl Part {
         }
     }
 
-    /// Takes orders from the test until that ends.
+    /// Reads orders from the test until the test ends.
     fn hear(&self) {
         for line in stdin().lines().map_while(Result::ok) {
             let Ok(order) = serde_json::from_str(&line) else { continue };
@@ -229,7 +229,7 @@ impl Part {
             }
             self.0.changed.notify_all();
         }
-        // Nobody is left who would end this process.
+        // Nobody is left to stop this process.
         std::process::exit(1);
     }
 
@@ -251,7 +251,7 @@ impl Part {
     }
 }
 
-/// Reports an error by its name: the rest of it may contain the number of a process.
+/// Reports only the name of an error, because the rest may contain a process id.
 fn refused(error: &Error) {
     eprintln!("{error}");
     let name = format!("{error:?}");

@@ -50,7 +50,7 @@ pub(super) enum End {
 }
 
 impl Process {
-    /// Starts a process in the folder of the ring. `reports` is a new folder for it alone.
+    /// Starts a process in the directory of the ring. `reports` is a new directory for it alone.
     pub(super) fn start(
         program: &Program,
         (part, life): (&str, u32),
@@ -98,14 +98,14 @@ impl Process {
         }
         self.waits = false;
         let line = serde_json::to_string(&order).expect("an order is data");
-        // If the process has died, the next look finds that.
+        // If the process has died, the next poll detects that.
         let _ = writeln!(self.hears, "{line}");
     }
 
     /// Returns what the process has done since the last call, and how it has ended if it has.
     pub(super) fn look(&mut self) -> Result<(Vec<Event>, Option<End>), Error> {
         let status = self.child.try_wait().map_err(Error::system("wait for a process"))?;
-        // Read after that, so that nothing of a dead process is missing.
+        // Read afterwards, so that no report of a dead process is missed.
         let mut events = Vec::new();
         for line in self.session.told()? {
             match serde_json::from_str(&line) {
@@ -142,7 +142,7 @@ impl Process {
         self.is_attached |= matches!(event, Event::Attached { .. });
     }
 
-    /// Returns the end of what the process has printed.
+    /// Returns the tail of the process's output.
     pub(super) fn output(&self) -> String {
         let text = fs::read(&self.output).unwrap_or_default();
         String::from_utf8_lossy(&text[text.len().saturating_sub(2_000)..]).trim().to_owned()
@@ -155,7 +155,7 @@ impl Process {
         Ok(())
     }
 
-    /// Stops the process, or lets it go on.
+    /// Stops or resumes the process.
     pub(super) fn stop(&mut self, stops: bool) -> Result<(), Error> {
         use rustix::process::{Pid, Signal, kill_process};
         let signal = if stops { Signal::STOP } else { Signal::CONT };

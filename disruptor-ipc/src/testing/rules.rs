@@ -11,19 +11,20 @@ use super::trace::{Entry, Event, RingState, Trace};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rule {
-    /// At most one living process has the producer or a stage.
+    /// At most one live process has the producer or a stage.
     OneOwner,
     /// All processes see the same published events.
     SameCursor,
     /// The state of a ring only moves forward.
     StatesMoveForward,
-    /// Sequences never fall: those of published events, also after a restart of the producer, and those that
-    /// a handler gets from one process.
+    /// Sequences never decrease. This applies to published events, even across a restart of the producer, and
+    /// to the events that a handler receives within one process.
     SequencesNeverFall,
     /// Every wait ends.
     NoEndlessWait,
-    /// Each handler that reports gets every event in order. After a restart it may get up to a ring of events
-    /// again. This doesn't hold for pipelines that withhold events, or that go on without a dead stage.
+    /// Each reporting handler receives every event in order. After a restart, up to a full ring of events may
+    /// be redelivered. This doesn't hold for pipelines that withhold events, or that continue without a dead
+    /// stage.
     NothingLost,
 }
 
@@ -76,7 +77,7 @@ fn one_owner(ring: &[Entry]) -> Result<(), String> {
 }
 
 fn same_cursor(ring: &[Entry], mode: Mode) -> Result<(), String> {
-    // While events flow, each process is asked after the one before has answered.
+    // In a free run, each process is asked after the previous one has responded.
     let (mut before, mut step) = (0, None);
     for entry in ring {
         let Event::Sees { published, .. } = entry.event else { continue };

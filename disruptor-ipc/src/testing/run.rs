@@ -17,13 +17,13 @@ use super::trace::{Entry, Event, Trace};
 use crate::declaration::upstreams;
 use crate::{Options, Ring, Status};
 
-/// The longest pause between two looks at the processes.
-const PAUSE: Duration = Duration::from_millis(1);
+/// The maximum delay between two polls of the processes.
+const MAX_SLEEP: Duration = Duration::from_millis(1);
 
 /// Runs the steps in real processes, and returns what has happened.
 pub(super) fn record(test: &FaultTest, schedule: &Schedule) -> Result<Trace, Error> {
-    // A ring needs a file system in memory.
-    let folder = scratch(crate::options::FOLDER.as_ref());
+    // A ring needs an in-memory file system.
+    let folder = scratch(crate::options::DEFAULT_DIRECTORY.as_ref());
     fs::create_dir(&folder).map_err(Error::system("create a folder for the processes"))?;
     let members = test.processes().into_iter().map(Member::new).collect();
     let mut run = Run {
@@ -88,7 +88,7 @@ struct Run<'a> {
     trace: Trace,
     /// The index of the step that is under way.
     at: usize,
-    /// When something has happened last.
+    /// When something last happened.
     changed: Instant,
 }
 
@@ -204,8 +204,8 @@ impl Run<'_> {
         self.collect()
     }
 
-    /// Stops a process at a moment when it holds no other part. A process that is stopped while it deals with
-    /// a death keeps out the restart, so the trace would depend on timing.
+    /// Stops a process at a moment when it holds no other part. A process that is stopped while it handles a
+    /// death blocks the restart, so the trace would depend on timing.
     fn stop(&mut self, name: &str) -> Result<Outcome, Error> {
         self.live(name)?.stop(true)?;
         self.member(name)?.did(Event::Stopped);
@@ -239,7 +239,7 @@ impl Run<'_> {
                 changed = Instant::now();
             }
             events.extend(more);
-            thread::sleep(PAUSE);
+            thread::sleep(MAX_SLEEP);
         }
         let has_part = events.iter().any(|event| matches!(event, Event::Attached { .. }));
         let (life, is_hung) = (rival.life, rival.owes.is_some());
@@ -251,7 +251,7 @@ impl Run<'_> {
         if is_hung { Ok(Outcome::Hung) } else { self.settle() }
     }
 
-    /// Asks one process after the other what it sees, and then looks itself.
+    /// Asks each process in turn what it sees, and then inspects the ring itself.
     fn look(&mut self) -> Result<Outcome, Error> {
         for index in 0..self.members.len() {
             let Some(process) = &mut self.members[index].process else { continue };
@@ -309,7 +309,7 @@ impl Run<'_> {
         Ok(outcome)
     }
 
-    /// Waits until no process has anything to do, and writes down what has happened.
+    /// Waits until no process has anything to do, and records what has happened.
     fn settle(&mut self) -> Result<Outcome, Error> {
         let outcome = self.wait_until(|run| Ok(run.is_settled()))?;
         self.write_down();
@@ -337,7 +337,7 @@ impl Run<'_> {
                 return Ok(Outcome::Hung);
             }
             thread::sleep(pause);
-            pause = (pause * 2).min(PAUSE);
+            pause = (pause * 2).min(MAX_SLEEP);
         }
     }
 
@@ -412,7 +412,7 @@ impl Run<'_> {
         })
     }
 
-    /// Checks a condition. The error says what is the case.
+    /// Checks a condition. The error describes what was found instead.
     fn check(&mut self, condition: &Condition) -> Result<(), String> {
         let ring = Ring::open(&self.options);
         let ring = match (condition, ring) {
@@ -450,7 +450,7 @@ impl Run<'_> {
         }
     }
 
-    /// Returns how many different events of the present ring a stage has reported.
+    /// Returns how many different events of the current ring a stage has reported.
     fn handled(&self, stage: &str) -> Sequence {
         let ring = self.trace.rings().last().unwrap_or_default();
         // The trace may end with a ring that is gone.
@@ -469,7 +469,7 @@ impl Run<'_> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        // The processes use the folder until they are dead.
+        // The processes use the directory until they are dead.
         self.members.clear();
         let _ = fs::remove_dir_all(&self.folder);
     }

@@ -12,7 +12,7 @@ pub enum Scenario {
     ProducerFirst,
     /// A stage attaches when the others have handled everything.
     LateAttach,
-    /// Rings are created, used up and created again, with attempts to attach that break off.
+    /// Rings are created, used up and created again, with aborted attempts to attach.
     Churn,
     /// The producer's process is killed between events, and in the middle of one.
     ProducerCrash,
@@ -86,7 +86,7 @@ impl Scenario {
                 steps.extend([Step::Publish { events: 3 }, Step::Write { events: 2 }, Step::kill(PRODUCER)]);
                 steps.extend([Step::before(is(PRODUCER, Status::Dead)), Step::before(published(3))]);
                 steps.extend(join(PRODUCER));
-                // What was only written is gone.
+                // Events that were written but not published are gone.
                 steps.extend([Step::after(published(3)), Step::Publish { events: 1 }]);
                 steps.extend([Step::handle(last, 5), Step::after(Condition::handled(last, 4))]);
             }

@@ -47,7 +47,7 @@ pub enum Step {
         /// The process.
         process: String,
     },
-    /// Publishes this number of events together, or none if they have no room.
+    /// Publishes this number of events together, or none if there is no room for them.
     Publish {
         /// How many.
         events: usize,
@@ -61,7 +61,7 @@ pub enum Step {
     },
     /// Publishes what [`Write`](Self::Write) has written.
     Show,
-    /// Lets a handler that reports take this number of events, or those that there are.
+    /// Lets a reporting handler take this number of events, or as many as are available.
     Handle {
         /// The stage.
         process: String,
@@ -80,12 +80,12 @@ pub enum Step {
         /// The process.
         process: String,
     },
-    /// Stops a process, which stays alive. It first finishes dealing with another one's death.
+    /// Stops a process, which stays alive. It first finishes handling any other process's death.
     Stop {
         /// The process.
         process: String,
     },
-    /// Lets a stopped process go on.
+    /// Resumes a stopped process.
     Continue {
         /// The process.
         process: String,
@@ -97,7 +97,7 @@ pub enum Step {
     },
     /// Checks a condition.
     Expect {
-        /// Whether the schedule needs it, or promises it.
+        /// Whether it is a precondition or a postcondition.
         when: When,
         /// The condition.
         condition: Condition,
@@ -140,7 +140,7 @@ pub enum Condition {
         /// How many.
         events: i64,
     },
-    /// Every stage has a living process, or not.
+    /// Every stage has a live process, or not.
     Ready {
         /// Whether all have one.
         ready: bool,

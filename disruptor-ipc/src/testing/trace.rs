@@ -85,7 +85,7 @@ pub enum Event {
     },
     /// A signal has stopped the process.
     Stopped,
-    /// The process goes on.
+    /// The process continues.
     Continued,
     /// The process was killed.
     Killed,
@@ -106,7 +106,7 @@ pub enum Event {
 pub enum RingState {
     /// It takes events.
     Running,
-    /// It takes no more events.
+    /// It accepts no more events.
     Draining,
     /// Its stages are about to end.
     Halting,
@@ -158,7 +158,7 @@ impl Trace {
     /// Compares another run of the same schedule with this one, event by event.
     ///
     /// # Errors
-    /// The first difference. Free runs differ in any case.
+    /// The first difference. Free runs always differ.
     pub fn compare(&self, other: &Self) -> Result<(), Difference> {
         let (ours, theirs) = (&self.schedule, &other.schedule);
         if ours != theirs {
@@ -180,7 +180,7 @@ impl Trace {
     /// Writes the trace to a file, as JSON.
     ///
     /// # Errors
-    /// The system's error.
+    /// The OS error.
     pub fn write(&self, file: impl AsRef<Path>) -> io::Result<()> {
         fs::write(file, serde_json::to_string_pretty(self)?)
     }
@@ -188,14 +188,14 @@ impl Trace {
     /// Reads a trace from a file.
     ///
     /// # Errors
-    /// The system's error, or one with the place in the file that is no trace. Both name the file.
+    /// The OS error, or a parse error with its position in the file. Both name the file.
     pub fn read(file: impl AsRef<Path>) -> io::Result<Self> {
         let file = file.as_ref();
         // An editor may have added a byte order mark.
         let read = fs::read_to_string(file)
             .and_then(|text| Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?));
         read.map_err(|error| {
-            io::Error::new(error.kind(), format!("{} is no trace as JSON in UTF-8: {error}", file.display()))
+            io::Error::new(error.kind(), format!("{} is not a trace in UTF-8 JSON: {error}", file.display()))
         })
     }
 

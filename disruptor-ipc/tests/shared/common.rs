@@ -21,7 +21,7 @@ pub(crate) fn played() -> Option<String> {
     env::var(PART).ok()
 }
 
-/// Returns the ring with this name in the folder of the test that has started this process.
+/// Returns the ring with this name in the directory of the test that has started this process.
 pub(crate) fn options(name: &str) -> Options {
     Options::new(name).folder(env::var_os(FOLDER).expect("the test has set it"))
 }
@@ -100,7 +100,7 @@ impl Drop for Other {
     }
 }
 
-/// Returns a folder for the rings of a test.
+/// Returns a directory for the rings of a test.
 pub(crate) fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").expect("a folder in memory")
 }

@@ -1,4 +1,4 @@
-//! What later stages get from a stage whose process has died.
+//! What downstream stages get from a stage whose process has died.
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver};
@@ -15,7 +15,7 @@ disruptor! { struct Checked; event: u64; ring: 64; < check -> book > }
 disruptor! { struct Changed; event: u64; ring: 8; change(&mut *); < change -> book > }
 disruptor! { struct Polled; event: u64; ring: 8; look(&*) { poll: release }; < look -> check -> book > }
 
-/// The process of `check` says so when it gets this event, and goes no further.
+/// When the process of `check` gets this event, it reports that and stops making progress.
 const STUCK: u64 = u64::MAX;
 
 /// Runs `check`, which withholds odd numbers.
@@ -214,7 +214,7 @@ fn released_poller_does_not_come_back() {
 #[test]
 fn skipped_poller_comes_back_where_the_skipping_ends() {
     within("skipped poller comes back where the skipping ends", || {
-        // The skipping must go on while the poller starts, which it does in some rounds only.
+        // Skipping must continue while the poller starts; the two overlap in some rounds only.
         for _ in 0..10 {
             let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
             let options = Options::new("numbers").folder(folder.path()).on_death("look", OnDeath::Skip);
@@ -236,7 +236,7 @@ fn skipped_poller_comes_back_where_the_skipping_ends() {
     });
 }
 
-/// Later stages would get what it had half written.
+/// Downstream stages would get what it had half written.
 #[test]
 fn stage_that_writes_cannot_be_skipped() {
     let folder = folder();

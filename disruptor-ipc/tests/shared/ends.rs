@@ -95,7 +95,7 @@ fn failed_stage_does_not_run_again() {
     });
 }
 
-/// The test looks at the owner all the time, also while a survivor takes the seat and notes the death.
+/// The test polls the owner continuously, even while a survivor takes the seat and records the death.
 #[test]
 fn dead_process_never_looks_alive_again() {
     within("looks at a death", || {
@@ -112,7 +112,7 @@ fn dead_process_never_looks_alive_again() {
             while status() != Status::Dead {
                 thread::yield_now();
             }
-            // Longer than the time between two looks of the survivor.
+            // Longer than the interval between two of the survivor's liveness checks.
             let begun = Instant::now();
             while begun.elapsed() < Duration::from_millis(120) {
                 assert_eq!(status(), Status::Dead);

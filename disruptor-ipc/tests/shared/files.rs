@@ -35,7 +35,7 @@ fn abandoned() -> (TempDir, Options, PathBuf) {
     (folder, options, file)
 }
 
-/// Goes on with the ring as this pipeline, publishes a 4, and returns what the stage gets.
+/// Resumes the ring as this pipeline, publishes a 4, and returns what the stage receives.
 macro_rules! resume {
     ($pipeline:ident, $options:expr) => {{
         let (sends, seen) = std::sync::mpsc::channel();

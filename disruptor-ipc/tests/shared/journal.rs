@@ -33,8 +33,8 @@ fn stored(folder: &Path) -> Vec<u64> {
 
 fn ignore(_: &u64, _: i64, _: bool) {}
 
-/// Dies at the end of a batch that reaches this event: after the journal has stored it, and before that
-/// counts.
+/// Dies at the end of a batch that reaches this event: after the journal has stored the batch, and before the
+/// stage advances.
 fn die_at(last: u64, event: u64, end_of_batch: bool) {
     if end_of_batch && event >= last {
         std::process::exit(0);
@@ -99,7 +99,7 @@ fn a_restarted_journal_stores_each_event_once() {
         let pipeline = Bank { journal: Elsewhere, business: ignore }.pipeline();
         let (mut producer, running) =
             pipeline.create(Options::new("bank").folder(folder.path())).expect("created");
-        // The first process dies in the first batch. The others die in a batch that has come before.
+        // The first process dies in the first batch. The others die in a redelivered batch.
         for event in 0..30 {
             producer.publish(|slot| *slot = event).expect("open");
             expected.push(event);
@@ -149,7 +149,7 @@ fn a_journal_that_was_changed_meanwhile_stops_the_pipeline() {
     drop(producer);
     let _other = Other::start("handler 3", folder.path());
     let failure = running.join().err().expect("event 2 isn't taken for 99").to_string();
-    assert!(failure.contains("the journal holds another one"), "{failure}");
+    assert!(failure.contains("the journal holds a different one"), "{failure}");
     assert_eq!(stored(folder.path()), [1, 99]);
 }
 

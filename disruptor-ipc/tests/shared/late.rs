@@ -1,4 +1,4 @@
-//! Every wait has a deadline, and what it returns leads to the process that was in the way.
+//! Every wait has a deadline, and its error identifies the process that held it up.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use progress::within;
 const SHORT: Duration = Duration::from_millis(20);
 
 disruptor! {
-    /// `second` can't go on without `first`.
+    /// `second` can't continue without `first`.
     struct Line;
     event: u64;
     ring: 8;
@@ -26,7 +26,7 @@ disruptor! {
     < work -> read >
 }
 
-/// Plays a part in a process of its own. Without the environment it does nothing.
+/// Plays a part in its own process. Without the environment it does nothing.
 #[test]
 fn part() {
     let work = |_: &u64, _: i64, _: bool| {};
@@ -54,7 +54,7 @@ fn part() {
     }
 }
 
-/// Returns the stage, the process and its status of the only one that was in the way.
+/// Returns the stage, process id and status of the only process that held the call up.
 fn only(waits_for: &[Owner]) -> (Option<&str>, u32, Status) {
     let [Owner { stage, pid, status, .. }] = waits_for else { panic!("one: {waits_for:?}") };
     (stage.as_deref(), *pid, *status)

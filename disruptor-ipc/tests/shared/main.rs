@@ -1,4 +1,5 @@
-//! Tests that can share a process. Those beside this folder need features, or observe their process.
+//! Tests that can share a process. The tests next to this directory need features, or observe their own
+//! process.
 #![cfg(target_os = "linux")]
 
 mod common;

@@ -1,4 +1,4 @@
-//! Observers join and leave while events flow. Most run on threads here: the tap and its readers share
+//! Observers join and leave while the pipeline runs. Most run on threads here: the tap and its readers share
 //! nothing but the file, as processes do.
 
 use std::thread;
@@ -27,7 +27,7 @@ fn place() -> (tempfile::TempDir, Options) {
     (folder, options)
 }
 
-/// Publishes so many events through a tap with `slots` slots, in batches of at most 16.
+/// Publishes this many events through a tap with `slots` slots, in batches of at most 16.
 fn publish(options: &Options, slots: usize, events: u64) {
     let tap = Tap::<Event>::create(options, slots).expect("it is free");
     publish_through(tap, events);
@@ -178,7 +178,7 @@ fn observer_starts_at_a_sequence_of_a_stream_with_gaps() {
         observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
     };
     let early = from(105);
-    // As after a restart, behind a filter.
+    // As after a restart, downstream of a filter.
     for sequence in [100, 101, 110, 111, 500] {
         tap.on_event(&0, sequence, true).expect("it never fails");
     }
@@ -268,7 +268,7 @@ fn tap_that_is_too_large_is_refused() {
     }
 }
 
-/// Holds back the tap in a process of its own, and reads nothing.
+/// Holds back the tap in its own process, and reads nothing.
 #[test]
 fn part() {
     if crate::common::played().is_some() {

@@ -1,4 +1,4 @@
-//! A process with several producers dies while one of them writes. Nobody may wait for that event for ever.
+//! A process with several producers dies while one of them writes. Nobody may wait for that event forever.
 
 use std::sync::mpsc::{self, Receiver};
 use std::thread;

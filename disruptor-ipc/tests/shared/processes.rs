@@ -24,7 +24,7 @@ disruptor! {
     < double -> book >
 }
 
-/// Not every byte is one of these.
+/// Not every byte is a valid value of this type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Shareable)]
 #[repr(u8)]
 enum Grade {
@@ -47,7 +47,7 @@ disruptor! {
     < grade -> show >
 }
 
-/// The same events and stages as in `Trades`, but one field or one stage is another.
+/// The same events and stages as in `Trades`, except for one field or one stage.
 mod changed {
     use super::{Shareable, Text, disruptor};
 
@@ -94,7 +94,7 @@ fn print(trade: &Trade, sequence: i64, _: bool) {
     println!("{sequence}: {} {} {}", trade.number, trade.doubled, trade.text);
 }
 
-/// Plays a part in a process of its own. Without the environment it does nothing.
+/// Plays a part in its own process. Without the environment it does nothing.
 #[test]
 fn part() {
     match played().as_deref() {
@@ -323,7 +323,7 @@ fn monitor_in_each_process_sees_the_stages_of_all() {
         let folder = folder();
         let options = Options::new("trades").folder(folder.path());
         let trades = || Trades { double: double as Double, book: |_: &Trade, _: i64, _: bool| {} }.pipeline();
-        // Both ends are in this process, each with a mapping of its own.
+        // Both ends are in this process, each with a separate mapping.
         let (mut producer, one) = trades().create(options.clone().stages(["double"])).expect("it starts");
         let other = trades().attach(options.clone().stages(["book"])).expect("it attaches");
         for _ in 0..10 {
@@ -449,7 +449,7 @@ fn process_that_is_stopped_counts_as_alive() {
             std::thread::yield_now();
         }
         producer.publish(|_| {}).expect("it is open");
-        // Long enough for several looks at the other process.
+        // Long enough for several liveness checks of the other process.
         assert!(running.monitor().is_open() && ring.wait_ready(Duration::ZERO).is_ok());
         std::thread::sleep(Duration::from_millis(350));
         book.signal("-CONT");
@@ -478,7 +478,7 @@ fn stage_that_died_while_it_wrote_gets_valid_events_again() {
     });
 }
 
-/// Nobody has published, and one stage never came. The stage must not take the old ring for the new one.
+/// Nobody has published, and one stage never attached. The stage must not mistake the old ring for the new one.
 #[test]
 fn ring_that_was_given_up_before_the_first_event_is_replaced() {
     within("ring that was given up before the first event is replaced", || {

@@ -1,5 +1,5 @@
-//! Kills the processes of a pipeline with stages of every kind at random moments, while events flow. The last
-//! stage lives on, and checks each event. `KILLS=10000` makes the run longer.
+//! Kills the processes of a pipeline with stages of every kind at random moments, while the pipeline runs.
+//! The last stage lives on, and checks each event. `KILLS=10000` makes the run longer.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,7 +20,7 @@ struct Item {
     left: u64,
     right: u64,
     sum: u64,
-    /// Written last by the producer, so that it shows half an item.
+    /// Written last by the producer, so that it reveals a half-written item.
     seal: u64,
 }
 
@@ -84,7 +84,7 @@ fn part() {
         let (mut producer, source) = (producer.clone(), random(u64::MAX));
         let write = move |(item, number): (&mut Item, u64)| {
             (item.source, item.number) = (source, number);
-            // Lets the other producer pass, and kills fall into the claim.
+            // Lets the other producer overtake, and lets kills land inside the claim.
             thread::yield_now();
             item.seal = source ^ number;
         };

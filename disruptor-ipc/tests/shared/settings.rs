@@ -55,7 +55,7 @@ fn chosen_cores_differ_between_processes() {
     assert_eq!(second.plan().warnings.is_empty(), apart[1].is_some(), "{}", second.plan());
 }
 
-/// The other process wouldn't send the wake-ups, so the stage would sleep for ever.
+/// The other process wouldn't send the wake-ups, so the stage would sleep forever.
 #[test]
 fn process_whose_waits_or_threads_differ_is_refused() {
     disruptor! { struct Yields; event: u64; ring: 8; wait: Yielding; < first -> second > }

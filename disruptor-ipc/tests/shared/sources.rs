@@ -19,7 +19,7 @@ disruptor! { struct Source; event: Order; ring: 16; read(&*) { poll: release }; 
 
 const SOURCES: usize = 3;
 
-/// Publishes until it hears a line, and then says how many events its ring has had.
+/// Publishes until it reads a line, and then prints how many events its ring has had.
 #[test]
 fn part() {
     let Some(name) = played() else { return };

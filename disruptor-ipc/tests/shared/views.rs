@@ -50,7 +50,7 @@ macro_rules! read {
     }};
 }
 
-/// Runs `tally` and `there` in a process of its own. Without the environment it does nothing.
+/// Runs `tally` and `there` in its own process. Without the environment it does nothing.
 #[test]
 fn part() {
     if played().is_none() {

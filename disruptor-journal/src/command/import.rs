@@ -11,15 +11,16 @@ use crate::journal::Journal;
 use crate::options::Options;
 
 /// The number of events that are written together.
-const BATCH: u64 = 1_024;
+const BATCH_EVENTS: u64 = 1_024;
 
-/// Returns a text in UTF-8, without a byte order mark, whether the file is UTF-8 or UTF-16.
+/// Returns the text as UTF-8 without a byte order mark, whether the file is UTF-8 or UTF-16.
 ///
 /// # Errors
 /// Returns the error of the first read.
 pub fn decoded<R: Read>(file: R) -> io::Result<impl Read + use<R>> {
     let mut file = BufReader::with_capacity(1 << 16, file);
-    // Without a mark, the first character of a file that is read here is ASCII.
+    // Without a byte order mark, rely on the first character being ASCII, as it is in every file that is read
+    // here.
     let encoding = match file.fill_buf()? {
         [first, 0, ..] if *first != 0 => Some(encoding_rs::UTF_16LE),
         [0, second, ..] if *second != 0 => Some(encoding_rs::UTF_16BE),
@@ -30,11 +31,11 @@ pub fn decoded<R: Read>(file: R) -> io::Result<impl Read + use<R>> {
     Ok(decoder.build(file))
 }
 
-/// Adds the events of an export. Returns how many were added, and how many the journal had.
+/// Adds the events of an export. Returns how many were added, and how many the journal already had.
 pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)> {
     let mut lines = BufReader::with_capacity(1 << 20, decoded(file)?);
     let mut journal: Option<Journal> = None;
-    // The last event, which is written when it is known whether another follows.
+    // The last event, which is written once it is known whether another one follows.
     let mut last: Option<Vec<u8>> = None;
     let (mut added, mut known, mut line, mut bytes) = (0, 0, String::new(), Vec::new());
     for number in 1_u64.. {
@@ -67,12 +68,12 @@ pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)
         }
         added += 1;
         if let Some(last) = last.replace(std::mem::take(&mut bytes)) {
-            into.append(&last[..], added % BATCH == 0).map_err(io_error)?;
+            into.append(&last[..], added % BATCH_EVENTS == 0).map_err(io_error)?;
         }
     }
     if let Some(mut journal) = journal {
         if let Some(last) = last {
-            // Only whole batches become durable.
+            // Only complete batches become durable.
             journal.append(&last[..], true).map_err(io_error)?;
         }
         journal.close().map_err(io_error)?;

@@ -1,4 +1,4 @@
-//! The commands of the program `disruptor journal`, and of this crate's example `journal`.
+//! The subcommands of `disruptor journal`, and of this crate's example `journal`.
 
 mod import;
 mod print;
@@ -18,7 +18,7 @@ use crate::error::{Damage, Error};
 use crate::follow::Follow;
 use crate::tools::{self, Format, Truncation};
 
-/// Looks at the files of a journal, copies its events, and cuts it off.
+/// Inspects a journal, exports and imports its events, and truncates it.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// List segments and snapshots
@@ -26,12 +26,12 @@ pub enum Command {
         /// The journal's directory
         directory: PathBuf,
     },
-    /// Show the head of every frame
+    /// Show the header of every frame
     Inspect {
         /// The journal's directory
         directory: PathBuf,
     },
-    /// Read everything, and tell whether it is whole
+    /// Read everything and check that it is intact
     Verify {
         /// The journal's directory
         directory: PathBuf,
@@ -43,7 +43,7 @@ pub enum Command {
         /// The first sequence
         #[arg(long)]
         from: Option<Sequence>,
-        /// The sequence after the last
+        /// The end sequence (exclusive)
         #[arg(long)]
         to: Option<Sequence>,
         /// Print a line of JSON for each event, with its bytes
@@ -54,28 +54,28 @@ pub enum Command {
     Follow {
         /// The journal's directory
         directory: PathBuf,
-        /// The first sequence; without it, the next new event
+        /// The first sequence; by default, the next new event
         #[arg(long)]
         from: Option<Sequence>,
     },
-    /// Cut the journal off, before a sequence or where it is damaged
+    /// Truncate the journal, before a sequence or where it is damaged
     ///
-    /// What is cut off is kept in files beside the journal.
+    /// The removed data is kept in files next to the journal.
     Truncate {
         /// The journal's directory
         directory: PathBuf,
-        /// The sequence that the next event is to get, at most
+        /// Truncate at the last frame boundary at or before this sequence
         #[arg(long)]
         to: Option<Sequence>,
-        /// Don't ask
+        /// Don't ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
-    /// Copy the events into a file that `import` reads
+    /// Export the events to a file that `import` reads
     Export {
         /// The journal's directory
         directory: PathBuf,
-        /// The new file; without it, the standard output
+        /// The new file; by default, standard output
         file: Option<PathBuf>,
         /// The first sequence
         #[arg(long)]
@@ -83,16 +83,16 @@ pub enum Command {
     },
     /// Add the events of an exported file to a journal, with the same sequences
     ///
-    /// Events that the journal already has are left out, so an import that was interrupted can be repeated.
+    /// Events that the journal already has are skipped, so an interrupted import can be rerun.
     Import {
         /// The journal's directory; it is created if it doesn't exist
         directory: PathBuf,
-        /// The file; without it, the standard input
+        /// The file; by default, standard input
         file: Option<PathBuf>,
     },
 }
 
-/// Returns the text of an event for people, or `None` to show its bytes.
+/// Returns a human-readable description of an event, or `None` to show its bytes.
 pub type Describe = fn(Sequence, &[u8]) -> Option<String>;
 
 /// How results are printed.
@@ -146,7 +146,7 @@ impl Command {
             Self::Truncate { directory, to, yes } => truncate(&directory, to, yes, out),
             Self::Export { directory, file: None, from } => copy(&directory, from, None, out),
             Self::Export { directory, file: Some(file), from } => {
-                // An export that was made before isn't overwritten.
+                // An existing export isn't overwritten.
                 let mut written =
                     BufWriter::new(File::create_new(&file).map_err(|error| named(&file, &error))?);
                 let is_whole = copy(&directory, from, None, &mut written)?;
@@ -176,7 +176,7 @@ fn named(file: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot open {}: {error}", file.display()))
 }
 
-/// Keeps the kind of the error, which tells whether the reader of the output has gone.
+/// Preserves the error's kind, which shows whether the reader of the output has gone away.
 fn io_error(error: Error) -> io::Error {
     match &error {
         Error::Io { source, .. } => io::Error::new(source.kind(), error.to_string()),
@@ -231,17 +231,17 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
     let (path, offset) = plan.place();
     writeln!(
         out,
-        "the journal would end with sequence {} ({} at offset {offset}); {} events that can be read are \
-         cut off",
+        "the journal would end with sequence {} ({} at offset {offset}); {} readable events would be \
+         removed",
         plan.end(),
         path.display(),
         plan.events()
     )?;
     if let Some(damage) = plan.damage() {
-        writeln!(out, "what is cut off there: {damage}")?;
+        writeln!(out, "damage at that point: {damage}")?;
     }
     if !yes {
-        write!(out, "cut it off? what is cut is kept in files beside it [y/N] ")?;
+        write!(out, "truncate? the removed data is kept in files next to the journal [y/N] ")?;
         out.flush()?;
         let mut answer = String::new();
         io::stdin().lock().read_line(&mut answer)?;

@@ -1,5 +1,5 @@
-//! Events as postcard. The format stores neither names nor types: a reader must expect exactly what was
-//! written.
+//! Encodes events with postcard. The format stores neither names nor types: a reader must expect exactly what
+//! was written.
 
 mod strict;
 
@@ -18,23 +18,24 @@ use crate::buffer::Buffer;
 /// whose order changes from run to run (`HashMap`).
 ///
 /// # Errors
-/// What the type's `Serialize` fails with. Also an error for a value that [`from_postcard`] could not read:
-/// with a field that `skip_serializing_if` leaves out, with `#[serde(tag = "…")]` or `#[serde(flatten)]`, or
-/// with a `serde_json::Value`. Others, `#[serde(untagged)]` among them, cannot be recognized by what they
-/// write: use [`with_checked_postcard`], or test your events with [`check_postcard`].
+/// Any error from the type's `Serialize`. It also fails for a value that [`from_postcard`] could not decode:
+/// one with a field that `skip_serializing_if` omits, with `#[serde(tag = "…")]` or `#[serde(flatten)]`, or
+/// with a `serde_json::Value`. Other undecodable types, including `#[serde(untagged)]`, cannot be detected
+/// while encoding: use [`with_checked_postcard`], or test your events with [`check_postcard`].
 #[inline]
 pub fn with_postcard<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError> {
     strict::write(value, into)
 }
 
-/// Encodes a value with `postcard`, and decodes it again to see that this works. Needs the feature
+/// Encodes a value with `postcard`, and decodes it again to verify the round trip. Needs the feature
 /// `postcard`.
 ///
-/// It takes some four times as long as [`with_postcard`], and refuses every value that wouldn't come back as
-/// it was.
+/// It takes about four times as long as [`with_postcard`], and rejects every value that wouldn't survive the
+/// round trip.
 ///
 /// # Errors
-/// As [`with_postcard`], and if the value can't be decoded or has changed.
+/// The same as [`with_postcard`]. It also fails if the value can't be decoded, or decodes to a different
+/// value.
 pub fn with_checked_postcard<T>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError>
 where
     T: Serialize + DeserializeOwned,
@@ -52,14 +53,14 @@ where
 /// Decodes what [`with_postcard`] has encoded. Needs the feature `postcard`.
 ///
 /// # Errors
-/// If the bytes are no such value, or hold more than one.
+/// If the bytes are not a valid value, or have trailing data.
 pub fn from_postcard<T: DeserializeOwned>(value: &mut T, bytes: &[u8]) -> Result<(), BoxError> {
     *value = decode(bytes)?;
     Ok(())
 }
 
-/// Checks that a value survives [`with_postcard`] and [`from_postcard`]. For a test with a sample of each of
-/// your events. Needs the feature `postcard`.
+/// Checks that a value survives [`with_postcard`] and [`from_postcard`]. Use it in a test, with a sample of
+/// each of your events. Needs the feature `postcard`.
 ///
 /// ```
 /// use disruptor_journal::check_postcard;
@@ -92,7 +93,7 @@ pub fn check_postcard<T: Serialize + DeserializeOwned>(value: &T) -> Result<(), 
 }
 
 fn changed<T>() -> BoxError {
-    format!("a `{}` has become another value when it was decoded", type_name::<T>()).into()
+    format!("a `{}` was decoded as a different value", type_name::<T>()).into()
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
@@ -106,7 +107,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     })?;
     match rest.len() {
         0 => Ok(value),
-        length => Err(format!("{length} bytes behind the value").into()),
+        length => Err(format!("{length} bytes after the value").into()),
     }
 }
 

@@ -1,5 +1,5 @@
-//! A simulated disk below the files of a test, with Linux's rules: written bytes are in memory until a sync;
-//! what a failed sync has lost counts as written and is still shown, until the memory is reused or the
+//! A simulated disk under the files of a test, with Linux's rules: written bytes stay in the page cache until
+//! a sync. Data that a failed sync has lost is marked clean and remains readable, until it is evicted or the
 //! machine restarts.
 
 use std::collections::HashMap;
@@ -9,31 +9,33 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// What the system writes and loses at a time.
+/// The unit in which the kernel writes and loses data.
 const PAGE: u64 = 4096;
 
 struct Disk {
     directory: PathBuf,
-    /// The pages whose file shows something else, by the file's inode and the page's number.
+    /// The pages whose cached contents differ from the disk, by the file's inode and the page number.
     pages: HashMap<(u64, u64), Page>,
 }
 
-/// A page that is not on the disk as its file shows it.
+/// A page whose contents on disk differ from its cached contents.
 struct Page {
-    /// What the disk has.
+    /// The contents on disk.
     bytes: Vec<u8>,
-    /// The next sync writes it. Otherwise it is lost: a sync has failed, and none will try again.
+    /// True if the next sync writes it. Otherwise it is lost: a sync has failed, and no later sync will retry
+    /// it.
     is_dirty: bool,
 }
 
 static DISKS: Mutex<Vec<Disk>> = Mutex::new(Vec::new());
 
-/// Puts the files of this directory on a disk that has only what was synced, until the process ends.
+/// Puts the files of this directory on a simulated disk that keeps only what was synced, until the process
+/// exits.
 pub fn disk(directory: &Path) {
     disks().push(Disk { directory: directory.to_owned(), pages: HashMap::new() });
 }
 
-/// The machine restarts: the files in this directory show what the disk has.
+/// Simulates a reboot: the files in this directory revert to their contents on disk.
 pub fn restart(directory: &Path) {
     for disk in disks().iter_mut().filter(|disk| disk.directory == directory) {
         for entry in fs::read_dir(directory).expect("a directory") {
@@ -45,8 +47,8 @@ pub fn restart(directory: &Path) {
     }
 }
 
-/// Bytes are about to be written. As on ext4, what is written to a lost page stays in memory, until the page
-/// is dropped or written past the memory.
+/// Bytes are about to be written. As on ext4, a write to a lost page stays in the page cache, until the page
+/// is evicted or overwritten with direct I/O.
 pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_direct: bool) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -62,7 +64,7 @@ pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_di
     }
 }
 
-/// A file was synced, or not.
+/// A sync of a file has succeeded or failed.
 pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -75,7 +77,7 @@ pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
     }
 }
 
-/// Bytes of a file were read past the system's memory, from a place at a page.
+/// Bytes of a file were read with direct I/O, from a page-aligned offset.
 pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
     for disk in disks().iter().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -87,7 +89,7 @@ pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
     }
 }
 
-/// The system is told that it need not keep a part of a file in its memory.
+/// The kernel is advised to evict part of a file from the page cache.
 pub(crate) fn drops(file: &File, path: &Path, range: Range<u64>) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -96,7 +98,7 @@ pub(crate) fn drops(file: &File, path: &Path, range: Range<u64>) {
 }
 
 impl Disk {
-    /// Has a file show what the disk has of these pages.
+    /// Reverts these pages of a file to their contents on disk.
     fn show(&mut self, inode: u64, path: &Path, range: Range<u64>, is_it: impl Fn(&Page) -> bool) {
         let pages = self
             .pages

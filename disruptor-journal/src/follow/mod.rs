@@ -16,7 +16,7 @@ use crate::shared::Shared;
 use crate::storage::Directory;
 use watch::Watch;
 
-/// Reads a journal from any sequence on, and goes on as new events become durable. Nothing is read twice.
+/// Reads a journal from any sequence on, and continues as new events become durable. Nothing is read twice.
 ///
 /// ```
 /// use std::time::Duration;
@@ -46,7 +46,7 @@ pub struct Follow {
     watch: Option<Watch>,
 }
 
-/// Where a follower learns what is durable.
+/// Where a follower gets the durable position from.
 #[derive(Debug)]
 enum Source {
     /// From the writer, in its own process.
@@ -71,7 +71,7 @@ impl Follow {
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event; [`Error::Io`] if the journal was last
-    /// written by a release without `Follow`.
+    /// written by a release that predates `Follow`.
     pub fn open(directory: impl AsRef<Path>, from: Sequence) -> Result<Self, Error> {
         let directory = Directory::open(directory.as_ref())?;
         let progress = Progress::open(&directory)?;
@@ -159,7 +159,7 @@ impl Tail {
         Follow::new(&self.directory, from, Source::Writer(Arc::clone(&self.shared)))
     }
 
-    /// The sequence of the first event that retention has left.
+    /// The sequence of the oldest retained event.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Damaged`].

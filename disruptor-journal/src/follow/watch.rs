@@ -21,7 +21,7 @@ impl Watch {
         let path = directory.entry(progress::NAME);
         let watched = || -> rustix::io::Result<_> {
             let inotify = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
-            // inotify takes only paths, no open directories.
+            // inotify accepts only paths, not directory descriptors.
             inotify::add_watch(&inotify, path.current(), inotify::WatchFlags::MODIFY)?;
             Ok(inotify)
         };
@@ -37,7 +37,7 @@ impl Watch {
     ) -> Result<bool, Error> {
         use rustix::event::{PollFd, PollFlags, poll};
         let begun = Instant::now();
-        // Discards old notifications before it looks, so that none for a later change is lost.
+        // Discards old notifications before it checks, so that no notification of a later change is lost.
         loop {
             let mut notices = [0; 4096];
             while rustix::io::read(&self.inotify, &mut notices).is_ok_and(|length| length > 0) {}
@@ -66,7 +66,7 @@ impl Watch {
         Ok(Self { path: directory.entry(progress::NAME) })
     }
 
-    /// Looks every millisecond, since there is no inotify.
+    /// Polls every millisecond, because there is no inotify.
     pub(super) fn wait(
         &mut self,
         limit: Duration,

@@ -6,10 +6,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{ALIGN, VERSION, aligned};
 
-/// Bytes of a frame's head.
+/// The size of a frame's head in bytes.
 pub(crate) const HEAD: u64 = 56;
 
-/// Bytes before each event, which hold its length.
+/// The size of each event's length prefix in bytes.
 pub(crate) const EVENT_HEAD: usize = 4;
 
 /// The first bytes of each frame.
@@ -60,7 +60,7 @@ pub struct Frame {
     pub count: u32,
     /// Everything below this sequence was durable before the frame was written.
     pub durable: Sequence,
-    /// The bytes of its events and their lengths.
+    /// The size of its events in bytes, including their length prefixes.
     pub length: u32,
 }
 
@@ -71,7 +71,7 @@ impl Frame {
         self.first + Sequence::from(self.count)
     }
 
-    /// Its bytes in the file, with head and padding.
+    /// Its size in the file, including head and padding.
     #[must_use]
     pub fn size(&self) -> u64 {
         HEAD + aligned(self.length.into())
@@ -107,7 +107,7 @@ impl Frame {
     }
 }
 
-/// What was found at a place where a frame may begin.
+/// What was found at an offset where a frame may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     /// Zeroes: nothing was written here yet.
@@ -124,7 +124,7 @@ impl Head {
         Self::read_from_bytes(bytes).expect("as long as a head")
     }
 
-    /// Judges the head alone, before the body is read.
+    /// Validates the head alone, before the body is read.
     pub(crate) fn look(&self, segment: u64) -> Found {
         if self.as_bytes().iter().all(|byte| *byte == 0) {
             Found::Blank
@@ -142,7 +142,7 @@ impl Head {
         if self.checksum.get() != self.checksum(journal, body) {
             return Err("a frame whose checksum is wrong");
         }
-        // The checksum covers the rest, so it is what a writer wrote.
+        // The checksum covers the rest, so these values really came from a writer.
         let kind = match self.kind.get() {
             _ if u32::from(self.version.get()) != VERSION => return Err("a frame of another version"),
             1 => Kind::Events,
@@ -172,7 +172,7 @@ impl Head {
     }
 }
 
-/// Splits the first event off a frame's body. `None` if no writer makes such a body.
+/// Splits the first event off a frame's body. Returns `None` if the body is malformed.
 #[inline]
 pub(crate) fn split_event(body: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = body.split_first_chunk::<EVENT_HEAD>()?;

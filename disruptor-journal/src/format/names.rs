@@ -19,12 +19,12 @@ pub(crate) enum Name {
     Index(u64),
     /// A snapshot, with its sequence.
     Snapshot(u64),
-    /// A file that a crash left half made. It can be removed.
+    /// A file that a crash left incomplete. It can be removed.
     Unfinished,
 }
 
 impl Name {
-    /// Returns the kind of a file, or `None` if no journal has such a file.
+    /// Returns the kind of a file, or `None` if it isn't a journal file.
     pub(crate) fn of(path: &Path) -> Option<Self> {
         let extension = path.extension()?.to_str()?;
         let stem = path.file_stem()?.to_str()?;
@@ -36,7 +36,7 @@ impl Name {
             "spare" => number().map(Self::Spare),
             "index" => number().map(Self::Index),
             "snapshot" => number().map(Self::Snapshot),
-            // Opening a journal removes these, so only names that a journal itself gives count.
+            // Opening a journal removes these files, so match only names that a journal itself generates.
             "unfinished" if stem == "next" => Some(Self::Unfinished),
             "unfinished" => match Self::of(Path::new(stem))? {
                 Self::Snapshot(_) => Some(Self::Unfinished),

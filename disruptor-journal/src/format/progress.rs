@@ -25,8 +25,8 @@ pub(crate) const NAME: &str = "progress";
 const MAGIC: &[u8; 8] = b"DPJPROGR";
 const SIZE: usize = 32;
 
-/// How often a read is repeated that meets a write in the middle.
-const TRIES: usize = 100;
+/// How often a read is retried when it races with a write.
+const MAX_ATTEMPTS: usize = 100;
 
 /// Writes the file.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl ProgressFile {
 
     /// Records that everything below `durable` is on the disk.
     ///
-    /// An error loses nothing: followers in other processes learn of the events with the next batch.
+    /// An error loses nothing: followers in other processes see the events with the next batch.
     pub(crate) fn write(&self, durable: Sequence) {
         let _ = self.file.write_all_at(&encode(self.journal, durable), 0);
     }
@@ -68,10 +68,10 @@ impl Progress {
     /// Everything below the returned sequence is on the disk.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if there is no whole record, [`Error::Version`], [`Error::Io`].
+    /// [`Error::Damaged`] if there is no intact record, [`Error::Version`], [`Error::Io`].
     pub(crate) fn read(&self) -> Result<Sequence, Error> {
         let mut bytes = [0; SIZE];
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             match self.file.read_exact_at(&mut bytes, 0) {
                 // The writer has created the file and not written it yet.
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
@@ -84,7 +84,7 @@ impl Progress {
             }
             std::thread::yield_now();
         }
-        Err(Error::damaged(&self.path, 0, "a record of the journal's progress", "none that is whole"))
+        Err(Error::damaged(&self.path, 0, "a record of the journal's progress", "no intact record"))
     }
 
     /// Returns `None` if the record is half written.

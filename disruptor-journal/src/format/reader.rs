@@ -1,4 +1,4 @@
-//! Reads the frames of a segment, in large pieces.
+//! Reads the frames of a segment, in large chunks.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -9,11 +9,11 @@ use super::{ALIGN, aligned};
 use crate::error::Error;
 use crate::storage::{self, BLOCK, Entry, to_block};
 
-/// Bytes that one read takes.
-const PIECE: usize = 1 << 20;
+/// The size of one read in bytes.
+const READ_BYTES: usize = 1 << 20;
 
-/// Bytes that one read takes at the live end of a journal, where little is written yet.
-const LIVE_PIECE: usize = 32 << 10;
+/// The size of one read at the live end of a journal, where little is written yet.
+const LIVE_READ_BYTES: usize = 32 << 10;
 
 /// What was found at an offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) enum Stand {
     Blank,
     /// No frame, with the reason.
     Nothing(&'static str),
-    /// A whole frame.
+    /// An intact frame.
     Frame(Frame),
 }
 
@@ -35,14 +35,14 @@ pub(crate) struct SegmentReader {
     path: Entry,
     head: SegmentHead,
     buffer: Vec<u8>,
-    /// The offset in the buffer at which an aligned block begins, as direct reads need it.
+    /// The offset in the buffer at which an aligned block begins, which direct reads require.
     base: usize,
     /// The offset in the file of the buffered bytes, and their number.
     begins: u64,
     filled: usize,
-    /// Bytes that the next read takes, at least.
+    /// The minimum size of the next read in bytes.
     piece: usize,
-    /// Reads bypass the system's cache.
+    /// Whether reads bypass the page cache.
     directly: bool,
 }
 
@@ -58,7 +58,7 @@ impl SegmentReader {
         file.read_exact_at(&mut bytes, 0).map_err(Error::io("read", path))?;
         let head = SegmentHead::from_bytes(&bytes, id, length, path).or_else(|error| {
             // Retention may have removed it after it was opened. The file then has another name, and may
-            // already be another segment.
+            // already have been recycled as another segment.
             storage::open_to_read(path)?;
             Err(error)
         })?;
@@ -70,7 +70,7 @@ impl SegmentReader {
             base: 0,
             begins: 0,
             filled: 0,
-            piece: PIECE,
+            piece: READ_BYTES,
             directly: false,
         })
     }
@@ -90,8 +90,8 @@ impl SegmentReader {
         &self.file
     }
 
-    /// Drops the buffer, so that everything is read again: with `directly` from the disk if the system can do
-    /// that, otherwise from the system's cache.
+    /// Drops the buffer, so that everything is read again: from the disk if `directly` is true and direct I/O
+    /// is available, otherwise from the page cache.
     pub(crate) fn read_again(&mut self, directly: bool) {
         self.filled = 0;
         if self.directly != directly {
@@ -100,14 +100,14 @@ impl SegmentReader {
         }
     }
 
-    /// Drops buffered bytes from this offset on, since a writer is appending there, and reads small pieces
-    /// from now on.
+    /// Drops buffered bytes from this offset on, because a writer is appending there, and switches to small
+    /// reads.
     pub(crate) fn forget_from(&mut self, at: u64) {
         self.filled = self.filled.min(at.saturating_sub(self.begins) as usize);
-        self.piece = LIVE_PIECE;
+        self.piece = LIVE_READ_BYTES;
     }
 
-    /// True if the file is still the segment that was opened, and was not used again for another one.
+    /// True if the file is still the segment that was opened, and hasn't been recycled.
     pub(crate) fn is_same(&self) -> bool {
         let mut bytes = vec![0; segment::HEAD as usize];
         self.file.read_exact_at(&mut bytes, 0).is_ok()
@@ -151,8 +151,8 @@ impl SegmentReader {
         self.bytes(at + frame::HEAD, frame.length as usize)
     }
 
-    /// Searches from an offset on for a whole frame that satisfies `is_it`. Also returns the offset after the
-    /// last byte that wasn't zero.
+    /// Searches from an offset on for an intact frame that satisfies `is_it`. Also returns the offset after
+    /// the last nonzero byte.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -205,7 +205,7 @@ impl SegmentReader {
         let begins = at - lead as u64;
         let wanted = (lead + length).max(self.piece).next_multiple_of(BLOCK) as u64;
         let wanted = wanted.min(self.head.size - begins) as usize;
-        self.piece = (self.piece * 2).min(PIECE);
+        self.piece = (self.piece * 2).min(READ_BYTES);
         self.filled = 0;
         if self.buffer.len() < wanted + BLOCK {
             self.buffer = vec![0; wanted + BLOCK];

@@ -1,5 +1,5 @@
-//! The file `ring`, which ties the present batch of a shared ring to the journal's sequences.
-//! `docs/reference/journal-format.md` has its bytes.
+//! The file `ring`, which ties the current batch of a shared ring to the journal's sequences.
+//! `docs/reference/journal-format.md` describes its format.
 //!
 //! It is never synced: it has to outlive a process, but not the ring, which a reboot removes.
 
@@ -60,8 +60,8 @@ impl RingFile {
         Ok(Self { file, path, journal })
     }
 
-    /// Returns `None` unless the file has a record of this journal. Only a power failure can leave half of
-    /// one, and the ring that it names is gone then.
+    /// Returns `None` unless the file has a record of this journal. Only a power failure can leave a partial
+    /// record, and in that case the ring that it names is gone.
     pub(crate) fn read(&self) -> Result<Option<RingBatch>, Error> {
         let mut record = Record::new_zeroed();
         match self.file.read_exact_at(record.as_mut_bytes(), 0) {

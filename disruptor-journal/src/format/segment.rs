@@ -9,12 +9,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::VERSION;
 use crate::error::Error;
 
-/// Bytes before the first frame: a whole block, so that no write of a frame touches the head.
+/// The bytes before the first frame: a whole block, so that writing a frame never touches the head.
 pub(crate) const HEAD: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"DPJSEGMT";
 
-/// The file was another segment before, so old bytes follow the last frame, and no zeroes.
+/// The file is recycled from another segment, so the last frame is followed by old bytes rather than zeroes.
 const RECYCLED: u32 = 1;
 
 /// The decoded head of a segment.
@@ -22,13 +22,13 @@ const RECYCLED: u32 = 1;
 pub(crate) struct SegmentHead {
     /// A random number that identifies the journal.
     pub(crate) journal: u64,
-    /// The segment's number. They count from 1, without gaps.
+    /// The segment's number. Segments are numbered from 1, without gaps.
     pub(crate) id: u64,
     /// The size of the file in bytes.
     pub(crate) size: u64,
     /// The time of its creation.
     pub(crate) made: SystemTime,
-    /// True if the file was another segment before.
+    /// True if the file is recycled from another segment.
     pub(crate) recycled: bool,
 }
 
@@ -84,10 +84,10 @@ impl SegmentHead {
             return Err(damaged(format!("a file of {length} bytes")));
         };
         if block.magic != MAGIC {
-            return Err(damaged("no head of a segment".to_owned()));
+            return Err(damaged("no segment header".to_owned()));
         }
         if block.checksum.get() != block.checksum() {
-            return Err(damaged("a head whose checksum is wrong".to_owned()));
+            return Err(damaged("a header with a wrong checksum".to_owned()));
         }
         if block.version.get() != VERSION {
             let (path, found) = (path.to_owned(), block.version.get());

@@ -61,16 +61,16 @@ pub(crate) fn from_bytes(
         Err(Error::damaged(path, offset, format!("the snapshot of sequence {sequence}"), found))
     };
     let Ok((head, state)) = Head::ref_from_prefix(&bytes) else {
-        return damaged(0, "a file too short for a head");
+        return damaged(0, "a file too short for a header");
     };
     if head.magic != MAGIC {
         return damaged(0, "no snapshot");
     }
     if head.length.get() != state.len() as u64 {
-        return damaged(HEAD as u64, "a state of another length");
+        return damaged(HEAD as u64, "a state of the wrong length");
     }
     if head.checksum.get() != head.checksum(state) {
-        return damaged(0, "a checksum that is wrong");
+        return damaged(0, "a wrong checksum");
     }
     if head.version.get() != VERSION {
         let (path, found) = (path.to_owned(), head.version.get());

@@ -1,7 +1,9 @@
-//! Stores each event of a shared ring once, although a restarted stage gets its last batch again.
+//! Stores each event of a shared ring exactly once, although the last batch is redelivered to a restarted
+//! stage.
 //!
 //! Before a batch is written, the stage records where it begins in the ring and in the journal. If the next
-//! process finds the ring at the same checkpoint, whatever the journal has from there on comes again.
+//! process finds the ring at the same checkpoint, every event that the journal has from there on will be
+//! redelivered.
 
 use disruptor_runtime::processes::Checkpoint;
 
@@ -38,7 +40,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Records the end of a batch that had stored events, since that needn't be the journal's end.
+    /// Records the end of a batch that contained already stored events, because it may differ from the
+    /// journal's end.
     pub(super) fn end_shared_batch(&mut self) -> Result<(), Error> {
         let Some(SharedRing { file, batch }) = &mut self.shared_ring else { return Ok(()) };
         batch.end = self.resuming.as_ref().map(Resuming::next_sequence);

@@ -1,8 +1,8 @@
 //! The journal as a stage of a pipeline.
 //!
-//! A stage that learns where batches end passes on whole batches only: if one fails in the middle, later
-//! stages see none of it. Every error is a [`Fatal`], which no `on_error` skips. So the stage's cursor never
-//! passes an event that isn't as durable as the [`SyncPolicy`](crate::SyncPolicy) promises.
+//! A stage that sees batch boundaries passes on only complete batches: if a batch fails in the middle,
+//! downstream stages see none of it. Every error is a [`Fatal`], which no `on_error` skips. So the stage's
+//! cursor never passes an event that isn't as durable as the [`SyncPolicy`](crate::SyncPolicy) promises.
 
 use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 
@@ -10,16 +10,16 @@ use crate::encode::{Encode, Encoder};
 use crate::error::Error;
 use crate::journal::Journal;
 
-/// How far the pipeline has come, in the ring's sequences.
+/// The stage's position, in the ring's sequences.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
-    /// Everything below is in the journal. It may come again when a batch is rewound.
+    /// Everything below this is in the journal. It may be redelivered when a batch is rewound.
     done: Sequence,
     /// The last event of the batch that hasn't ended yet.
     last: Sequence,
     /// A batch has begun, and its first event is due.
     begins: bool,
-    /// A stage that is a closure has had an event of a batch, but not its last one.
+    /// For a closure stage: it has received an event of a batch, but not yet the last one.
     is_in_batch: bool,
 }
 
@@ -45,7 +45,7 @@ impl Journal {
         |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
     }
 
-    /// As [`stage`](Self::stage), with a function that encodes the stage's argument.
+    /// Like [`stage`](Self::stage), with a function that encodes the stage's argument.
     pub fn stage_with<T: ?Sized>(
         &mut self,
         mut encode: impl FnMut(&T, &mut Encoder<'_>) -> Result<(), BoxError> + Send,
@@ -53,7 +53,7 @@ impl Journal {
         move |event: &T, end_of_batch| self.argument(end_of_batch, |into| encode(event, into))
     }
 
-    /// As [`stage`](Self::stage), but owns the journal. The journal closes when the pipeline drops its
+    /// Like [`stage`](Self::stage), but owns the journal. The journal closes when the pipeline drops its
     /// handlers.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
         move |event: &T, end_of_batch| self.argument(end_of_batch, |into| event.encode(into))
@@ -65,7 +65,7 @@ impl Journal {
         With { journal: self, encode }
     }
 
-    /// Journals the argument of a stage that is a closure, and so doesn't know the ring's sequences.
+    /// Journals the argument of a closure stage, which doesn't know the ring's sequences.
     #[inline(always)]
     fn argument(
         &mut self,
@@ -100,15 +100,15 @@ impl Journal {
         self.turn.last = sequence;
         self.append_from(Some(sequence), end_of_batch, encode).map_err(Fatal::from)?;
         if self.writer.is_empty() {
-            // The event is written, since its batch has ended or is large, or was already stored, since it is
-            // replayed.
+            // The event is written (because its batch has ended or is large), or was already stored (because
+            // it is being replayed).
             self.turn.done = sequence + 1;
         }
         Ok(())
     }
 
-    /// Checks the first event of a batch. Events that still wait for the end of the batch before it were
-    /// either rewound or have missed that end.
+    /// Checks the first event of a batch. If events of the previous batch are still pending, either that
+    /// batch was rewound or the journal missed its end.
     #[cold]
     #[inline(never)]
     fn begin(&mut self, sequence: Sequence) -> HandlerResult {

@@ -2,18 +2,18 @@
 
 use disruptor_runtime::Sequence;
 
-/// The least distance of two entries in bytes.
-pub(super) const EVERY: u64 = 64 << 10;
+/// The minimum distance between two entries, in bytes.
+pub(super) const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
-/// Sequence and offset of the first frame in each interval of [`EVERY`] bytes.
+/// Sequence and offset of the first frame in each interval of [`INDEX_INTERVAL_BYTES`] bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Index(Vec<(Sequence, u64)>);
 
 impl Index {
-    /// Adds a frame, unless an entry is close before it.
+    /// Adds a frame, unless the previous entry is too close.
     #[inline]
     pub(crate) fn add(&mut self, first: Sequence, at: u64) {
-        if self.0.last().is_none_or(|(_, before)| at >= before + EVERY) {
+        if self.0.last().is_none_or(|(_, before)| at >= before + INDEX_INTERVAL_BYTES) {
             self.0.push((first, at));
         }
     }

@@ -16,7 +16,7 @@ const MAGIC: &[u8; 8] = b"DPJINDEX";
 /// Magic, version, checksum, journal, segment.
 const HEAD: usize = 32;
 
-/// Bytes of an entry: a sequence and the offset of its frame.
+/// The size of an entry: a sequence and the offset of its frame.
 const ENTRY: usize = 16;
 
 /// Writes the index of a segment.

@@ -17,7 +17,7 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Lists a directory, and ignores files that no journal makes.
+    /// Lists a directory, ignoring files that don't belong to a journal.
     ///
     /// # Errors
     /// [`Error::Io`]

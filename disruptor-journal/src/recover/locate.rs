@@ -11,12 +11,12 @@ use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment::{HEAD, SegmentHead};
 use crate::storage::{Directory, Entry};
 
-/// How often a listing is repeated because retention has removed a listed file.
-const TRIES: usize = 100;
+/// How often a listing is retried because retention has removed a listed file.
+const MAX_ATTEMPTS: usize = 100;
 
 /// Returns the segment that holds this sequence, or will hold it.
 pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Surveyed, Error> {
-    let found = try_again(|| {
+    let found = retry(|| {
         let segments = Listing::of(directory)?.segments;
         let (mut low, mut high) = (0, segments.len());
         let mut best = None;
@@ -49,7 +49,7 @@ pub(crate) fn behind(directory: &Directory, head: &SegmentHead) -> Result<Survey
 
 /// Returns the sequence of the first event, or of the next one if the journal is empty.
 pub(crate) fn first_sequence(directory: &Directory) -> Result<Sequence, Error> {
-    let first = try_again(|| match Listing::of(directory)?.segments.first() {
+    let first = retry(|| match Listing::of(directory)?.segments.first() {
         Some((id, path)) => begin(path, *id),
         None => Ok(None),
     })?;
@@ -71,12 +71,12 @@ fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
     }))
 }
 
-/// Repeats `look` if retention has removed a file meanwhile.
-fn try_again<T>(mut look: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+/// Retries `attempt` if retention has removed a file meanwhile.
+fn retry<T>(mut attempt: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     let mut tries = 1;
     loop {
-        match look() {
-            Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound && tries < TRIES => {
+        match attempt() {
+            Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound && tries < MAX_ATTEMPTS => {
                 tries += 1
             }
             other => return other,

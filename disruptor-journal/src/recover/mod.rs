@@ -1,9 +1,10 @@
-//! Reads a journal's files: finds the end of its chain of frames, and tells a torn tail from damage.
+//! Reads a journal's files: finds the end of its chain of frames, and distinguishes a torn tail from damage.
 //!
-//! A frame continues the chain if it has the next sequence and its epoch isn't lower than the one before.
-//! Whatever follows the end of the chain is a *torn tail*, unless a whole frame there proves that something
-//! durable is missing: its head says that more was durable than the chain holds, or it has a later epoch,
-//! which began only after its mark was durable. That is *damage*, and nothing is changed.
+//! A frame continues the chain if it has the next sequence and its epoch isn't lower than the previous
+//! frame's. Whatever follows the end of the chain is a *torn tail*, unless an intact frame there proves that
+//! durable data is missing. A frame proves that if its head says that more was durable than the chain holds,
+//! or if it has a later epoch, which began only after its mark was durable. That case is *damage*, and
+//! nothing is changed.
 
 mod index;
 pub(crate) mod index_file;
@@ -28,15 +29,15 @@ use crate::storage::{Directory, Entry};
 use settle::Settle;
 use walk::Walk;
 
-/// Where a crash has torn a journal: after its last whole frame.
+/// Where a crash has torn a journal: after its last intact frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
     /// The file.
     pub path: PathBuf,
-    /// The end of its last whole frame.
+    /// The end of its last intact frame.
     pub offset: u64,
-    /// Bytes after it that were not zero: a part of a batch that was never durable. 0 if the file was used
-    /// before and they can't be told from old bytes.
+    /// The number of nonzero bytes after it: part of a batch that was never durable. 0 if the file is
+    /// recycled, because they can't be distinguished from old bytes.
     pub bytes: u64,
     /// Later segments whose events were never durable.
     pub segments: usize,
@@ -51,7 +52,7 @@ pub(crate) struct Surveyed {
     pub(crate) first: Sequence,
     /// The sequence after its last event.
     pub(crate) end: Sequence,
-    /// The end of its last frame, or of the file if nobody looked.
+    /// The end of its last frame, or of the file if the segment wasn't read.
     pub(crate) end_offset: u64,
     /// The number of frames that were read.
     pub(crate) frames: u64,
@@ -126,7 +127,8 @@ pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64);
 /// Reads a journal for a writer that holds its lock, and makes sure that all of its frames are on the disk.
 ///
 /// # Errors
-/// [`Error::Damaged`] if no crash explains its end; nothing was changed then. [`Error::Io`] and others.
+/// [`Error::Damaged`] if no crash explains its end, in which case nothing is changed. [`Error::Io`] and
+/// others.
 pub(crate) fn survey_to_write(directory: &Directory, check: Check) -> Result<Survey, Error> {
     survey(directory, check, &mut |_| {}, Settle::Write)?.whole()
 }
@@ -166,8 +168,8 @@ impl Survey {
     }
 }
 
-/// Reads a journal that a writer may have open. What looks damaged may have been half written, so damage
-/// counts only if a second look finds it at the same place.
+/// Reads a journal that a writer may have open. Apparent damage may be a write in progress, so it counts only
+/// if a second read finds it at the same position.
 ///
 /// # Errors
 /// [`Error`]
@@ -191,7 +193,7 @@ pub(crate) fn survey_settled(
     Ok(survey)
 }
 
-/// The segments with what is at their first frame's place, and the damage that ended the list.
+/// The segments, each with what was found at its first frame's offset, and the damage that ended the list.
 type Opened = (Vec<(SegmentReader, Stand)>, Option<Box<Damage>>);
 
 /// Opens the segments up to the first one that doesn't belong to this journal.
@@ -225,7 +227,7 @@ fn open(directory: &Directory) -> Result<Opened, Error> {
     Ok((readers, None))
 }
 
-/// Reads a journal and changes nothing. Returns any damage beside the state before it.
+/// Reads a journal and changes nothing. Returns any damage together with the state before it.
 ///
 /// # Errors
 /// [`Error`]
@@ -299,12 +301,12 @@ fn skip(
     };
     let newest = (0..readers.len()).rev().find(|place| begins(*place).is_some()).unwrap_or(0);
     let durable = begins(newest).map_or(0, |frame| frame.durable);
-    // An older segment may also be torn, if it wasn't durable then.
+    // An older segment may also be torn, if it wasn't durable at that time.
     let is_later = |place: usize| begins(place).is_none_or(|frame| frame.first > durable);
     let last = (0..=newest).rev().find(|place| !is_later(*place)).unwrap_or(0);
     for (place, (reader, stand)) in readers[..newest].iter().enumerate() {
         let Stand::Frame(frame) = stand else {
-            let expected = "the first frame of a segment that another one follows";
+            let expected = "the first frame of a segment that is not the last";
             return Err(Error::damaged(reader.path(), segment::HEAD, expected, describe(stand)));
         };
         if place >= last {
@@ -349,7 +351,7 @@ pub(crate) fn follow(
     Ok(reader)
 }
 
-/// Judges what follows the end of the chain: nothing, a torn tail, or damage.
+/// Classifies what follows the end of the chain: nothing, a torn tail, or damage.
 fn end(
     readers: &mut [(SegmentReader, Stand)],
     last: usize,
@@ -375,7 +377,7 @@ fn end(
             })));
         }
         if place == last {
-            // A file that was used before has old bytes after its last frame, even after zeroes.
+            // A recycled file has old bytes after its last frame, even beyond a run of zeroes.
             used = match stand {
                 Stand::Frame(frame) if reader.head().recycled => at + frame.size(),
                 Stand::Nothing(_) if reader.head().recycled => at + 1,

@@ -1,4 +1,4 @@
-//! Making sure that the last frames of a journal are on the disk, and not only in the system's memory.
+//! Makes sure that the last frames of a journal are on disk, and not only in the page cache.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -9,12 +9,13 @@ use crate::error::Error;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::storage::{self, BLOCK, Direct, Entry};
 
-/// How it is found out which of the last frames are on the disk.
+/// How to determine which of the last frames are on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Settle {
-    /// They are written again, so that all are. Only a writer, which holds the journal's lock, may do this.
+    /// Rewrite them, so that all of them are on disk. Only a writer, which holds the journal's lock, may do
+    /// this.
     Write,
-    /// They are read from the disk. Nothing changes.
+    /// Read them from the disk. This changes nothing.
     Read,
 }
 
@@ -26,19 +27,19 @@ impl Settle {
     pub(super) fn settle(self, walk: &mut Walk, readers: &mut [(SegmentReader, Stand)]) -> Result<(), Error> {
         match self {
             Self::Write => {
-                // Behind the end of a journal that was closed nothing was written: there is nothing to drop.
+                // Nothing was written after the end of a closed journal, so there is nothing to drop.
                 let is_closed = walk.chain.is_closed;
                 for (place, range) in walk.doubtful() {
                     let reader = &readers[place].0;
                     // The first sync may report a write that failed before this file was opened. The second
-                    // attempt has written what that one lost.
+                    // attempt rewrites the data that the failed write lost.
                     let again = || write_again(reader.path(), range.clone());
                     again().or_else(|_| again())?;
                     if !is_closed {
                         drop_from_memory(reader, range.start..reader.head().size);
                     }
                 }
-                // Segments behind the chain are written next, or are used again.
+                // Segments after the chain are written next, or are recycled.
                 for (reader, _) in readers[walk.segments.len()..].iter().filter(|_| !is_closed) {
                     drop_from_memory(reader, 0..reader.head().size);
                 }
@@ -53,16 +54,17 @@ impl Settle {
                     sync(&readers[*place].0).or_else(|_| sync(&readers[*place].0)).is_ok()
                 };
                 if !doubtful.iter().all(is_synced) {
-                    // The file system has given up, and what it shows may never have got to the disk.
+                    // The file system has failed, and its cached contents may never have reached the disk.
                     return walk.follow_known(readers);
                 }
                 let read = walk.follow_again(readers, true);
                 readers.iter_mut().for_each(|(reader, _)| reader.read_again(false));
                 if read.is_ok() && walk.end() < shown {
-                    // The rest stays in memory, from where the next writer may still save it.
+                    // The rest stays in the page cache, from where the next writer may still save it.
                     return Ok(());
                 }
-                // Some file systems answer a direct read from memory, as btrfs does for compressed files.
+                // Some file systems serve a direct read from the page cache, as btrfs does for compressed
+                // files.
                 for (place, range) in doubtful {
                     drop_from_memory(&readers[place].0, range);
                 }
@@ -77,21 +79,22 @@ fn drop_from_memory(reader: &SegmentReader, range: Range<u64>) {
     storage::drop_from_memory(reader.file(), reader.path(), range);
 }
 
-/// Writes a part of a file with the bytes that it shows, and syncs it.
+/// Rewrites part of a file with its current contents, and syncs it.
 fn write_again(path: &Entry, range: Range<u64>) -> Result<(), Error> {
     let file = storage::open(path)?;
-    // Past the memory where that can be: `storage::drop_from_memory` says what may be wrong with it.
+    // Bypass the page cache where possible: `storage::drop_from_memory` explains what may be wrong with it.
     let direct = Direct::open(path);
     let block = BLOCK as u64;
     let (mut at, end) = (range.start / block * block, range.end.next_multiple_of(block));
-    // A direct write drops every group of pages that it touches: all of a group is read before.
+    // A direct write evicts every group of pages that it touches, so the whole group is read first.
     let group = storage::largest_group();
     let mut bytes = Buffer::zeroes(group.min(end - at) as usize);
     while at < end {
         let piece = &mut bytes[..(group - at % group).min(end - at) as usize];
         file.read_exact_at(piece, at).map_err(Error::io("read", path))?;
         if let Err(error) = storage::write_to(&file, direct.as_ref(), path, "recovered", piece, at) {
-            // A direct write has taken the bytes from memory, and the disk may take them next time.
+            // The direct write has evicted the bytes. Put them back in the cache, because the disk may accept
+            // them next time.
             let _ = file.write_all_at(piece, at);
             return Err(error);
         }

@@ -1,24 +1,24 @@
-//! Following the chain of frames from segment to segment, and what of it may not be on the disk.
+//! Follows the chain of frames from segment to segment, and tracks which part of it may not be on disk.
 //!
-//! The disk may have less than a file shows: when Linux cannot write a page, it reports that to one sync and
-//! counts the page as written. The file still shows the page, and later syncs succeed. Only what a later
-//! frame calls durable is known to be on the disk.
+//! The disk may have less than reading the file suggests: when Linux cannot write a page, it reports the
+//! error to one sync and marks the page clean. Reads still return the page, and later syncs succeed. Only
+//! data that a later frame declares durable is known to be on disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
-use super::index::EVERY;
+use super::index::INDEX_INTERVAL_BYTES;
 use super::{Chain, Index, Surveyed};
 use crate::error::Error;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment;
 
-/// A place in the chain, and the chain before it.
+/// A position in the chain, and the chain's state before it.
 #[derive(Clone, Copy, Debug)]
 struct Point {
-    /// The segment, by its place among the readers.
+    /// The segment, as an index into the readers.
     segment: usize,
     at: u64,
     /// The frames before it in the segment.
@@ -32,22 +32,23 @@ pub(super) struct Walk {
     /// The segments of the chain; the last is where it ends.
     pub(super) segments: Vec<Surveyed>,
     pub(super) chain: Chain,
-    /// Where in the last segment the next frame is due.
+    /// The offset in the last segment at which the next frame is expected.
     pub(super) at: u64,
     /// Events from this sequence on do not count: nobody knows whether they are on the disk.
     limit: Sequence,
-    /// Places that may come after the last durable frame, in order. All before the first one is durable.
+    /// Positions that may come after the last durable frame, in order. Everything before the first of them is
+    /// durable.
     doubtful: VecDeque<Point>,
 }
 
 impl Walk {
-    /// Begins at the first frame of this reader's segment, behind `segments`, which are durable.
+    /// Begins at the first frame of this reader's segment, after `segments`, which are durable.
     pub(super) fn new(mut segments: Vec<Surveyed>, chain: Chain, reader: &SegmentReader) -> Self {
         segments.push(Surveyed::begin(reader, &chain));
         Self { segments, chain, at: segment::HEAD, limit: Sequence::MAX, doubtful: VecDeque::new() }
     }
 
-    /// Follows the chain to its end. `progress` is told the bytes of each segment.
+    /// Follows the chain to its end. Calls `progress` with the size of each segment.
     pub(super) fn follow(
         &mut self,
         readers: &mut [(SegmentReader, Stand)],
@@ -83,25 +84,29 @@ impl Walk {
         }
     }
 
-    /// Notes the place of a frame that was written when everything below `durable` was on the disk.
+    /// Records the position of a frame that was written when everything below `durable` was on disk.
     fn doubt(&mut self, durable: Sequence) {
         while self.doubtful.get(1).is_some_and(|next| next.chain.next() <= durable) {
             self.doubtful.pop_front();
         }
         let (segment, at) = (self.segments.len() - 1, self.at);
-        if self.doubtful.back().is_none_or(|last| last.segment < segment || at >= last.at + EVERY) {
+        if self
+            .doubtful
+            .back()
+            .is_none_or(|last| last.segment < segment || at >= last.at + INDEX_INTERVAL_BYTES)
+        {
             let frames = self.segments[segment].frames;
             self.doubtful.push_back(Point { segment, at, frames, chain: self.chain });
         }
     }
 
-    /// True if events may be in the system's memory alone.
+    /// True if some events may exist only in the page cache.
     pub(super) fn has_doubtful_events(&self) -> bool {
         self.chain.durable < self.chain.next()
     }
 
-    /// The parts of the chain that may be in the system's memory alone, by the places of their segments.
-    /// There is one at least.
+    /// The parts of the chain that may exist only in the page cache, with the indexes of their segments.
+    /// There is at least one.
     pub(super) fn doubtful(&self) -> impl Iterator<Item = (usize, Range<u64>)> {
         let last = self.segments.len() - 1;
         let (first, at) = self.doubtful.front().map_or((last, self.at), |point| (point.segment, point.at));
@@ -122,7 +127,8 @@ impl Walk {
         self.follow_again(readers, false)
     }
 
-    /// Follows the doubtful part once more, as the files show it now, or as the disk has it if `directly`.
+    /// Follows the doubtful part once more, reading through the page cache, or from the disk if `directly` is
+    /// true.
     pub(super) fn follow_again(
         &mut self,
         readers: &mut [(SegmentReader, Stand)],

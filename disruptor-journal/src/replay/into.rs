@@ -10,10 +10,10 @@ impl Replay {
     /// Decodes all events straight into the ring's slots and publishes them. Returns their number.
     ///
     /// # Errors
-    /// [`Error::Closed`] if the pipeline has ended; [`Error::Decode`], where the event isn't published;
-    /// [`Error::RingInUse`] if the replay is that of [`resume`](crate::Journal::resume) and the ring is a
-    /// shared one that has had events before; otherwise as [`next_event`](Self::next_event). Earlier events
-    /// stay published.
+    /// [`Error::Closed`] if the pipeline has ended; [`Error::Decode`], in which case the event isn't
+    /// published; [`Error::RingInUse`] if the replay comes from [`resume`](crate::Journal::resume) and the
+    /// ring is a shared ring that already had events; otherwise the same as [`next_event`](Self::next_event).
+    /// Earlier events stay published.
     pub fn replay_into<P>(&mut self, producer: &mut P) -> Result<u64, Error>
     where
         P: Publisher<Event: Decode>,
@@ -21,10 +21,11 @@ impl Replay {
         self.replay_into_with(producer, Decode::decode)
     }
 
-    /// As [`replay_into`](Self::replay_into), with a function that overwrites an event with the stored bytes.
+    /// Like [`replay_into`](Self::replay_into), with a function that overwrites an event with the stored
+    /// bytes.
     ///
     /// # Errors
-    /// As [`replay_into`](Self::replay_into).
+    /// The same as [`replay_into`](Self::replay_into).
     pub fn replay_into_with<P: Publisher>(
         &mut self,
         producer: &mut P,

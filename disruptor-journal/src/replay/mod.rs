@@ -115,7 +115,7 @@ impl Replay {
         }
         self.end = end;
         match &mut self.open {
-            // The buffer holds an old state of the file after the last frame.
+            // After the last frame, the buffer holds stale contents of the file.
             Some(open) => open.forget_what_follows(),
             None => self.seek()?,
         }
@@ -215,7 +215,7 @@ impl Replay {
                 }
             }
             if at == HEAD && !open.reader.is_same() {
-                // Retention has removed the segment after it was opened, and its file was used again.
+                // Retention has removed the segment after it was opened, and its file was recycled.
                 return Err(Error::Gone { wanted: self.next, first: self.next + 1 });
             }
             // The chain continues in the next segment, or is damaged.
@@ -269,7 +269,7 @@ impl Open {
                 // The buffer still holds the body, so this reads nothing.
                 Ok(&self.reader.body(self.at, self.frame.as_ref().expect("a frame"))?[start..start + length])
             }
-            None => Err(self.damaged("an event".to_owned(), "a length that no event has".to_owned())),
+            None => Err(self.damaged("an event".to_owned(), "an invalid event length".to_owned())),
         }
     }
 

@@ -28,10 +28,10 @@ impl Reader {
         Self::open_checked(directory, Check::All)
     }
 
-    /// As [`open`](Self::open), where [`Check`] says how much is read.
+    /// Like [`open`](Self::open), with a [`Check`] that sets how much is read.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// The same as [`open`](Self::open).
     pub fn open_checked(directory: impl AsRef<Path>, check: Check) -> Result<Self, Error> {
         let directory = Directory::open(directory.as_ref())?;
         let survey = recover::survey_settled(&directory, check, &mut |_| {})?.whole()?;
@@ -41,7 +41,8 @@ impl Reader {
     /// Opens a journal that may be damaged. The reader sees everything before the damage.
     ///
     /// # Errors
-    /// As [`open`](Self::open), except for damage after the head of the first segment.
+    /// The same as [`open`](Self::open), except that damage after the head of the first segment is not an
+    /// error.
     pub fn open_up_to_damage(directory: impl AsRef<Path>) -> Result<(Self, Option<Damage>), Error> {
         let directory = Directory::open(directory.as_ref())?;
         let mut survey = recover::survey_settled(&directory, Check::All, &mut |_| {})?;
@@ -49,7 +50,7 @@ impl Reader {
         Ok((Self { directory, survey }, damage))
     }
 
-    /// The sequence of the first event that retention has left.
+    /// The sequence of the oldest retained event.
     #[must_use]
     pub fn first_sequence(&self) -> Sequence {
         self.survey.segments[0].first

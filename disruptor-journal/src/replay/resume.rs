@@ -10,14 +10,14 @@ use crate::buffer::Buffer;
 use crate::encode::Encoder;
 use crate::error::Error;
 
-/// How far a replay into the journal's own pipeline has come.
+/// The progress of a replay into the journal's own pipeline.
 #[derive(Debug)]
 pub(crate) struct Handed {
     /// The event that belongs at the ring's sequence 0.
     from: Sequence,
     /// The sequence after the last event that the replay has handed out.
     read: AtomicI64,
-    /// The replay has itself decoded every event below this one into its place in the ring.
+    /// The replay itself has decoded every event below this sequence into its slot in the ring.
     placed: AtomicI64,
 }
 
@@ -35,7 +35,7 @@ impl Handed {
         slot == sequence - self.from
     }
 
-    /// Records that the event is decoded into its place.
+    /// Records that the event is decoded into its slot.
     #[inline]
     pub(super) fn place(&self, sequence: Sequence) {
         // Release: pairs with the Acquire in `pass`, as in `hand`.
@@ -80,7 +80,7 @@ impl Resuming {
         self.next
     }
 
-    /// Whether no event has come yet.
+    /// Whether no event has arrived yet.
     pub(crate) fn is_at_start(&self) -> bool {
         self.handed.as_ref().is_some_and(|handed| handed.from == self.next)
     }
@@ -88,8 +88,8 @@ impl Resuming {
     /// Checks that an event is the expected one. `slot` is its sequence in the ring, if the stage knows that.
     /// Returns true after the last one.
     ///
-    /// An event that the replay has decoded into its place needs no comparison, so a newer build may encode
-    /// it in another way.
+    /// An event that the replay has decoded into its slot needs no comparison, so a newer build may encode it
+    /// differently.
     pub(crate) fn pass(
         &mut self,
         slot: Option<Sequence>,

@@ -1,8 +1,8 @@
-//! Writes that bypass the page cache (`O_DIRECT`). They take a tenth of the processor time, since nothing is
-//! copied, and the disk begins at once.
+//! Writes that bypass the page cache (`O_DIRECT`). They take a tenth of the CPU time, because nothing is
+//! copied, and the disk starts writing immediately.
 //!
 //! Memory address, file offset and length must all be multiples of a block. Other bytes go through the cache,
-//! as does everything where the file system refuses direct writes.
+//! and so does everything on a file system that rejects direct writes.
 
 use std::fs::File;
 use std::io;
@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::directory::Entry;
 
-/// The block size of the common file systems. A write of whole blocks need not read them first, and can go to
-/// the disk directly.
+/// The block size of the common file systems. A write of whole blocks doesn't have to read them first, and
+/// can go to the disk directly.
 pub(crate) const BLOCK: usize = 4096;
 
-/// Bytes from here to the next multiple of a block in memory.
+/// The number of bytes from here to the next block-aligned address.
 pub(crate) fn to_block(bytes: &[u8]) -> usize {
     bytes.as_ptr().addr().wrapping_neg() % BLOCK
 }
@@ -24,12 +24,12 @@ pub(crate) fn to_block(bytes: &[u8]) -> usize {
 #[derive(Debug)]
 pub(crate) struct Direct {
     file: File,
-    /// The file system has refused a direct write. It is not asked again.
+    /// True once the file system has rejected a direct write. None is attempted after that.
     refused: AtomicBool,
 }
 
 impl Direct {
-    /// Opens an existing file. Returns `None` where the system or the file system has no direct writes.
+    /// Opens an existing file. Returns `None` if the OS or the file system doesn't support direct writes.
     pub(crate) fn open(path: &Entry) -> Option<Self> {
         #[cfg(any(target_os = "linux", target_os = "android"))]
         {
@@ -47,7 +47,8 @@ impl Direct {
 
     /// Returns how many of these bytes can be written directly at this offset.
     fn takes(&self, bytes: &[u8], offset: u64) -> usize {
-        // Relaxed: a writer that reads an old value is refused once more, and then writes the ordinary way.
+        // Relaxed: a writer that reads a stale value is rejected once more, and then falls back to a buffered
+        // write.
         let is_at_block = to_block(bytes) == 0 && offset.is_multiple_of(BLOCK as u64);
         if !is_at_block || self.refused.load(Ordering::Relaxed) { 0 } else { bytes.len() / BLOCK * BLOCK }
     }
@@ -56,7 +57,8 @@ impl Direct {
     pub(crate) fn write_all_at(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         let (blocks, rest) = bytes.split_at(self.takes(bytes, offset));
         match self.file.write_all_at(blocks, offset) {
-            // EINVAL, which is all that a file system says that wants larger blocks, or none of this.
+            // EINVAL is the only error that a file system gives if it needs larger blocks, or doesn't support
+            // direct I/O.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 self.refused.store(true, Ordering::Relaxed);
                 file.write_all_at(bytes, offset)

@@ -1,7 +1,8 @@
-//! A journal's directory, held open: its files are found by their names in it, and not by a path.
+//! A journal's directory, held open: its files are opened relative to the directory's descriptor, not by
+//! path.
 //!
-//! A path may lead elsewhere after a while: the working directory changes, a symbolic link points to another
-//! place, or the directory is renamed and another one gets its name.
+//! A path may resolve differently over time: the working directory changes, a symbolic link is repointed, or
+//! the directory is renamed and another one gets its name.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -16,7 +17,7 @@ use rustix::io::retry_on_intr;
 
 use crate::error::Error;
 
-/// A directory that stays the same one, whatever happens to its path.
+/// A handle that keeps referring to the same directory, whatever happens to its path.
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
     file: Arc<File>,
@@ -38,17 +39,17 @@ impl Directory {
         opened().map_err(Error::io("open", path))
     }
 
-    /// Where it was when it was opened, as an absolute path.
+    /// Its absolute path at the time it was opened.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A file in it, which need not exist.
+    /// A file in the directory, which may not exist.
     pub(crate) fn entry(&self, name: impl AsRef<OsStr>) -> Entry {
         Entry { directory: self.clone(), path: self.path.join(name.as_ref()).into() }
     }
 
-    /// The names of what it has now.
+    /// The names of its current entries.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -65,8 +66,8 @@ impl Directory {
     }
 }
 
-/// A file's name in a [`Directory`]. As a path it says where the file was when the directory was opened: for
-/// messages.
+/// A file's name in a [`Directory`]. As a path, it gives the file's location at the time the directory was
+/// opened, for use in messages.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     directory: Directory,
@@ -87,14 +88,14 @@ impl Entry {
         self.path.file_name().unwrap_or_default()
     }
 
-    /// Opens the file, or makes it if the flags say so.
+    /// Opens the file, or creates it if the flags say so.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
         let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666));
         Ok(retry_on_intr(|| rustix::fs::openat(&*self.directory.file, self.name(), flags, mode))?.into())
     }
 
-    /// A path that leads to the file now, for calls of the system that take nothing else. Where there is no
-    /// `/proc`, it is where the file was when the directory was opened.
+    /// A path that currently leads to the file, for system calls that accept only paths. Without `/proc`, it
+    /// is the file's location at the time the directory was opened.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     pub(crate) fn current(&self) -> std::path::PathBuf {
         use std::os::fd::AsRawFd;
@@ -103,7 +104,7 @@ impl Entry {
         if directory.exists() { directory.join(self.name()) } else { self.path.to_path_buf() }
     }
 
-    /// All that the file has.
+    /// Reads the whole file.
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.open(OFlags::RDONLY)?.read_to_end(&mut bytes)?;

@@ -21,7 +21,7 @@ pub enum Format {
 /// Writes the events in a range to `out`, up to any damage. Returns their number and the damage.
 ///
 /// # Errors
-/// [`Error`]. What `out` fails with is an [`Error::Io`].
+/// [`Error`]. An error from `out` is returned as [`Error::Io`].
 pub fn dump(
     directory: &Path,
     from: Option<Sequence>,

@@ -23,11 +23,11 @@ use crate::storage::Directory;
 /// A segment, as `ls` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Its number. They count from 1, without gaps.
+    /// Its number. Segments are numbered from 1, without gaps.
     pub id: u64,
     /// The file.
     pub path: PathBuf,
-    /// Bytes of the file.
+    /// The size of the file in bytes.
     pub size: u64,
     /// Bytes up to the end of its last frame.
     pub used: u64,
@@ -35,11 +35,11 @@ pub struct SegmentInfo {
     pub first: Sequence,
     /// The sequence after its last event.
     pub end: Sequence,
-    /// The number of its frames, with marks.
+    /// The number of its frames, including marks.
     pub frames: u64,
     /// The time of its creation.
     pub made: SystemTime,
-    /// True if the file was another segment before.
+    /// True if the file is recycled from another segment.
     pub recycled: bool,
 }
 
@@ -106,13 +106,13 @@ pub fn inspect(directory: &Path, mut each: impl FnMut(&Path, u64, &Frame)) -> Re
 pub struct Verified {
     /// Segments read.
     pub segments: u64,
-    /// Frames with a correct checksum, with marks.
+    /// Frames with a correct checksum, including marks.
     pub frames: u64,
     /// Events.
     pub events: u64,
     /// Snapshots.
     pub snapshots: u64,
-    /// Where a crash has torn the journal. This is no damage, but the next writer cuts the rest off.
+    /// Where a crash has torn the journal. This is not damage, but the next writer truncates the rest.
     pub torn: Option<Torn>,
 }
 
@@ -133,7 +133,7 @@ pub fn verify(directory: &Path, mut progress: impl FnMut(u64)) -> Result<Verifie
             let mut rest = reader.body(at, &frame)?;
             for _ in 0..frame.count {
                 let Some((_, behind)) = split_event(rest) else {
-                    return Err(Error::damaged(&segment.path, at, "events", "a length that no event has"));
+                    return Err(Error::damaged(&segment.path, at, "events", "an invalid event length"));
                 };
                 rest = behind;
                 verified.events += 1;
@@ -143,7 +143,7 @@ pub fn verify(directory: &Path, mut progress: impl FnMut(u64)) -> Result<Verifie
                     &segment.path,
                     at,
                     "the end of a frame",
-                    "more events than it counts",
+                    "more events than its header says",
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! Cuts off the end of a journal.
+//! Truncates a journal.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

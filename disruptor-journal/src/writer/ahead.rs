@@ -1,9 +1,9 @@
 //! Writes a large batch before it ends.
 //!
-//! Pieces have whole blocks, and the rest of a block goes with the next piece, so no two pieces write the
-//! same block. They may reach the disk in any order, and become durable with the one sync at the end of the
-//! batch. Until then recovery treats them as a torn write: `durable` in each frame is where the batch begins
-//! (`docs/reference/journal-format.md`).
+//! Pieces consist of whole blocks, and a partial block goes with the next piece, so no two pieces write the
+//! same block. They may reach the disk in any order, and become durable with the single sync at the end of
+//! the batch. Until then recovery treats them as a torn write: `durable` in each frame is where the batch
+//! begins (`docs/reference/journal-format.md`).
 
 use disruptor_runtime::Sequence;
 
@@ -39,11 +39,12 @@ impl Ahead {
 }
 
 impl Writer {
-    /// Writes the ended frames, or passes them to the writing thread. If the segment is too small for all of
-    /// them, the batch may continue in the next segment, once; anything more waits for the end of the batch.
+    /// Writes the completed frames, or passes them to the writing thread. If the segment is too small for all
+    /// of them, the batch may continue in the next segment, once; anything more waits for the end of the
+    /// batch.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// The same as [`commit`](Self::commit).
     #[cold]
     #[inline(never)]
     pub(super) fn write_ahead(&mut self) -> Result<(), Error> {
@@ -132,7 +133,7 @@ impl Writer {
     /// written there.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// The same as [`commit`](Self::commit).
     pub(crate) fn take_back(&mut self) -> Result<(), Error> {
         let Some(ahead) = self.ahead.as_ref().filter(|ahead| ahead.is_discarded) else { return Ok(()) };
         self.early_writer.finish()?;

@@ -1,5 +1,5 @@
-//! The frames of a batch, in one buffer with the layout of the file. It begins at a block, as direct writes
-//! need it.
+//! The frames of a batch, in one buffer with the layout of the file. The buffer is block-aligned, as direct
+//! writes require.
 
 use std::ops::Range;
 
@@ -12,8 +12,8 @@ use crate::format::{ALIGN, aligned};
 
 use crate::storage::BLOCK;
 
-/// The place of a frame in the buffer. Its head stays zero until the frame's segment is known, so a written
-/// frame is always followed by zeroes.
+/// The position of a frame in the buffer. Its head stays zero until the frame's segment is known, so a
+/// written frame is always followed by zeroes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     start: usize,
@@ -23,7 +23,7 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    /// Its bytes in the file.
+    /// Its size in the file.
     pub(super) fn size(&self) -> u64 {
         HEAD + aligned(self.length.into())
     }
@@ -55,28 +55,28 @@ pub(crate) struct Batch {
     lead: usize,
     frames: Vec<Extent>,
     /// The open frame: its offset, its first sequence, and the number of its events. These are separate
-    /// fields, so that an event stores one number and never loads one that was just stored in another size,
-    /// which would stall the processor.
+    /// fields, so that appending an event stores one number and never loads a value that was just stored with
+    /// a different width, which would stall the CPU.
     start: usize,
     first: Sequence,
     count: u32,
-    /// A frame of this many bytes ends.
+    /// A frame ends once it reaches this many bytes.
     enough: usize,
-    /// The most bytes of a frame's body.
+    /// The maximum size of a frame's body in bytes.
     most: usize,
-    /// Ended frames of this many bytes are written before the batch ends.
+    /// Completed frames are written before the batch ends once they total this many bytes.
     piece: usize,
 }
 
-/// Why an event was refused.
+/// Why an event was rejected.
 pub(super) enum Refused {
     TooLarge(usize),
     Encode(BoxError),
 }
 
 impl Batch {
-    /// An empty batch. Frames end at `enough` bytes and never exceed `most`; ended frames are written early
-    /// from `piece` bytes on.
+    /// An empty batch. Frames end at `enough` bytes and never exceed `most`; completed frames are written
+    /// early once they total `piece` bytes.
     pub(super) fn new(enough: usize, most: usize, piece: usize) -> Self {
         let enough = enough.min(most);
         Self {
@@ -93,7 +93,7 @@ impl Batch {
         }
     }
 
-    /// Sets the size from which ended frames are written early.
+    /// Sets the total size at which completed frames are written early.
     pub(super) fn piece_from(&mut self, piece: usize) {
         self.piece = piece;
     }
@@ -109,7 +109,7 @@ impl Batch {
         self.frames.first().map(|frame| frame.first).or_else(|| (self.count > 0).then_some(self.first))
     }
 
-    /// The most bytes of a frame's body.
+    /// The maximum size of a frame's body in bytes.
     pub(super) fn most(&self) -> usize {
         self.most
     }
@@ -121,7 +121,7 @@ impl Batch {
         self.count = 0;
     }
 
-    /// Appends an event, or changes nothing if it is refused. True if a piece should be written.
+    /// Appends an event, or changes nothing if it is rejected. Returns true if a piece should be written.
     #[inline(always)]
     pub(super) fn push(
         &mut self,
@@ -209,7 +209,7 @@ impl Batch {
         self.bytes.resize(self.bytes.len() + HEAD as usize + BLOCK);
     }
 
-    /// The ended frames.
+    /// The completed frames.
     pub(super) fn frames(&self) -> &[Extent] {
         &self.frames
     }
@@ -242,8 +242,8 @@ impl Batch {
     }
 
     /// Passes the first `count` frames to `write` as whole blocks: from the start of their block, and padded
-    /// with zeroes for at least a frame's head. So the system never has to read a block before it writes it,
-    /// and the write can be direct.
+    /// with zeroes for at least a frame's head. The kernel therefore never has to read a block before it
+    /// writes it, and the write can be direct.
     pub(super) fn write_blocks<R>(&mut self, count: usize, write: impl FnOnce(&[u8]) -> R) -> R {
         let (from, end) = (self.begin - self.lead, self.end_of(count) + HEAD as usize);
         let to = from + (end - from).next_multiple_of(BLOCK);
@@ -282,7 +282,7 @@ impl Batch {
         self.clear();
     }
 
-    /// Moves the first frame to another place in the file, after these bytes of its block.
+    /// Moves the first frame to another offset in the file, where these bytes precede it in its block.
     pub(super) fn go_to(&mut self, lead: &[u8]) {
         let (begin, end) = (self.begin, self.bytes.len());
         let before = std::mem::replace(&mut self.lead, lead.len());
@@ -321,7 +321,7 @@ impl Batch {
         (std::mem::replace(&mut self.bytes, other), from..to)
     }
 
-    /// As `replace`, for a write straight from this buffer.
+    /// Like `replace`, for a write directly from this buffer.
     pub(super) fn whole_blocks(&self) -> &[u8] {
         let from = self.begin - self.lead;
         &self.bytes[from..][..(self.end_of(self.frames.len()) - from) / BLOCK * BLOCK]

@@ -1,16 +1,16 @@
-//! Writes the first pieces of a large batch on a thread of its own, while the stage encodes the rest. So the
-//! disk works from the first MiB on.
+//! Writes the first pieces of a large batch on a separate thread, while the stage encodes the rest, so that
+//! the disk is busy from the first MiB on.
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::{self, JoinHandle};
 
 use super::segment::Segment;
-use crate::buffer::{Buffer, HUGE};
+use crate::buffer::{Buffer, HUGE_PAGE_BYTES};
 use crate::error::Error;
 
-/// Pieces in flight: one is written and one waits, while the stage encodes into a third buffer.
-const PIECES: usize = 2;
+/// Pieces in flight: one is being written and one waits, while the stage encodes into a third buffer.
+const MAX_PIECES_IN_FLIGHT: usize = 2;
 
 /// Bytes to write.
 pub(super) struct Piece {
@@ -21,7 +21,7 @@ pub(super) struct Piece {
     pub(super) at: u64,
 }
 
-/// A buffer that comes back, and whether it was written.
+/// A returned buffer, and the result of writing it.
 type Written = (Buffer, Result<(), Error>);
 
 /// The thread, which starts when it is first needed, and the buffers. Dropping this ends and joins it.
@@ -43,24 +43,26 @@ impl std::fmt::Debug for Piece {
 }
 
 fn gone() -> Error {
-    Error::Helper("the one that writes has panicked".to_owned())
+    Error::Helper("the writing thread has panicked".to_owned())
 }
 
 impl EarlyWriter {
     /// Returns a free buffer, unless too many pieces are in flight.
     ///
     /// # Errors
-    /// What an earlier piece failed on.
+    /// The error of an earlier piece.
     pub(super) fn buffer(&mut self) -> Result<Option<Buffer>, Error> {
         self.take_all()?;
         let buffer = self.free.pop();
-        Ok(buffer.or_else(|| (self.outstanding < PIECES).then(|| Buffer::with_capacity(HUGE))))
+        Ok(buffer.or_else(|| {
+            (self.outstanding < MAX_PIECES_IN_FLIGHT).then(|| Buffer::with_capacity(HUGE_PAGE_BYTES))
+        }))
     }
 
     /// True while a piece is in flight.
     ///
     /// # Errors
-    /// What an earlier piece failed on.
+    /// The error of an earlier piece.
     pub(super) fn is_busy(&mut self) -> Result<bool, Error> {
         self.take_all()?;
         Ok(self.outstanding > 0)
@@ -72,8 +74,8 @@ impl EarlyWriter {
     /// [`Error::Helper`] if the thread cannot be started, or has ended.
     pub(super) fn write(&mut self, piece: Piece) -> Result<(), Error> {
         if self.line.is_none() {
-            let (to, pieces) = mpsc::sync_channel::<Piece>(PIECES);
-            let (back, written) = mpsc::sync_channel(PIECES);
+            let (to, pieces) = mpsc::sync_channel::<Piece>(MAX_PIECES_IN_FLIGHT);
+            let (back, written) = mpsc::sync_channel(MAX_PIECES_IN_FLIGHT);
             let thread = thread::Builder::new().name("journal-writer".to_owned());
             let work = move || {
                 for Piece { segment, bytes, range, at } in pieces {
@@ -87,7 +89,7 @@ impl EarlyWriter {
             self.line = Some((to, written));
         }
         let (line, _) = self.line.as_ref().ok_or_else(gone)?;
-        // There is room: at most `PIECES` are in flight.
+        // There is room: at most `MAX_PIECES_IN_FLIGHT` are in flight.
         line.send(piece).map_err(|_| gone())?;
         self.outstanding += 1;
         Ok(())
@@ -96,8 +98,8 @@ impl EarlyWriter {
     /// Waits until all pieces are written.
     ///
     /// # Errors
-    /// What a piece failed on. The others have not come back then: the journal has failed, and nothing more
-    /// is written.
+    /// The error of a piece. In that case the other buffers aren't returned: the journal has failed, and
+    /// nothing more is written.
     pub(super) fn finish(&mut self) -> Result<(), Error> {
         while self.outstanding > 0 {
             let written = self.line.as_ref().and_then(|(_, written)| written.recv().ok()).ok_or_else(gone)?;
@@ -106,7 +108,7 @@ impl EarlyWriter {
         Ok(())
     }
 
-    /// Takes what has come back.
+    /// Collects the buffers that have been returned.
     fn take_all(&mut self) -> Result<(), Error> {
         while let Some(written) = self.line.as_ref().and_then(|(_, written)| written.try_recv().ok()) {
             self.take(written)?;
@@ -124,7 +126,8 @@ impl EarlyWriter {
 impl Drop for EarlyWriter {
     fn drop(&mut self) {
         self.line = None;
-        // One that has panicked has failed the journal already, or has nothing to say any more.
+        // If the thread has panicked, either the journal has already failed or there is nothing left to
+        // report.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

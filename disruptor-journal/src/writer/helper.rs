@@ -1,5 +1,5 @@
-//! The journal's own thread. It makes segments ahead of need, syncs what the stage does not sync, and removes
-//! what retention does not keep.
+//! The journal's background thread. It creates segments in advance, syncs what the stage does not sync, and
+//! applies retention.
 
 use std::fs::File;
 use std::path::Path;
@@ -21,18 +21,18 @@ use crate::shared::Shared;
 use crate::retention::SealedSegment;
 use crate::storage;
 
-/// Removed segments whose files are kept for new ones.
-const SPARES: usize = 2;
+/// How many files of removed segments are kept for recycling.
+const MAX_SPARES: usize = 2;
 
 /// A request to the helper.
 enum Task {
-    /// Make the next segment at once, with at least this many bytes.
+    /// Create the next segment immediately, with at least this many bytes.
     Make(u64, SyncSender<Result<Segment, Error>>),
-    /// Fill the current segment at least up to this offset, and answer with how far it is filled.
+    /// Fill the current segment at least up to this offset, and reply with how far it is filled.
     Fill(u64, SyncSender<Result<u64, Error>>),
     /// A segment is sealed with `used` bytes, and `current` is written from now on.
     Full { full: SealedSegment, used: u64, index: Index, current: Segment },
-    /// Sync all that is written, and answer.
+    /// Sync everything that is written, and reply.
     Sync(SyncSender<Result<(), Error>>),
     /// Apply retention. The segment with this number is known to have a durable frame.
     Retain(Option<u64>),
@@ -40,7 +40,7 @@ enum Task {
     End,
 }
 
-/// A handle to ask the helper from other threads.
+/// A handle for sending requests to the helper from other threads.
 #[derive(Clone, Debug)]
 pub(crate) struct HelperHandle(Sender<Task>);
 
@@ -60,7 +60,7 @@ impl HelperHandle {
 
     /// Applies retention. `begun` is the current segment, if that is known to have a durable frame.
     pub(crate) fn retain(&self, begun: Option<u64>) {
-        // A helper that is gone keeps everything.
+        // If the helper has exited, nothing is removed.
         let _ = self.0.send(Task::Retain(begun));
     }
 }
@@ -78,8 +78,8 @@ fn gone() -> Error {
 }
 
 impl Helper {
-    /// Starts the thread. `current` is the segment that is written, `full` are those before it, and
-    /// `prepared` is the next one if it is made already.
+    /// Starts the thread. `current` is the segment being written, `full` are the segments before it, and
+    /// `prepared` is the next segment if it already exists.
     pub(crate) fn start(
         options: &Options,
         factory: SegmentFactory,
@@ -259,8 +259,8 @@ impl Work {
         }
     }
 
-    /// Syncs what is written by now. Earlier tasks come first, since they may name full segments that are not
-    /// synced yet.
+    /// Syncs everything that is written so far. Earlier tasks are handled first, because they may name full
+    /// segments that are not synced yet.
     fn sync_and_tell(&mut self, tasks: &Receiver<Task>) {
         let written = self.shared.written();
         while let Ok(task) = tasks.try_recv() {
@@ -271,7 +271,7 @@ impl Work {
         }
     }
 
-    /// Syncs a segment, and never tries again if that fails. Everything below `durable` is on the disk then.
+    /// Syncs a segment, and never retries if that fails. On success, everything below `durable` is on disk.
     fn sync_to(&mut self, segment: &Segment, durable: Option<Sequence>) {
         if self.failed {
             return;
@@ -285,8 +285,8 @@ impl Work {
         }
     }
 
-    /// Removes the segments and snapshots that are not kept. What fails is tried again after the next
-    /// segment: it costs room, and no event.
+    /// Removes the segments and snapshots that are not retained. A failed removal is retried after the next
+    /// segment: it wastes space, but loses no event.
     fn retain(&mut self, begun: Option<u64>) {
         let Ok(listing) = Listing::of(&self.supply.factory.directory) else { return };
         let kept = listing.snapshots.len().saturating_sub(self.options.snapshots_kept);
@@ -295,7 +295,8 @@ impl Work {
         }
         let oldest =
             listing.snapshots[kept..].first().and_then(|(sequence, _)| Sequence::try_from(*sequence).ok());
-        // The newest full segment alone tells the next sequence while the current one has no durable frame.
+        // While the current segment has no durable frame, only the newest full segment records the next
+        // sequence.
         let stays = usize::from(begun != Some(self.current.id));
         let (candidates, newest) = self.full.split_at(self.full.len().saturating_sub(stays));
         let rest = self.current.size + newest.first().map_or(0, |segment| segment.size);
@@ -309,10 +310,10 @@ impl Work {
                 return;
             }
             total -= segment.size;
-            if !self.shared.is_free(segment.id) || self.let_go(segment, spares < SPARES).is_err() {
+            if !self.shared.is_free(segment.id) || self.let_go(segment, spares < MAX_SPARES).is_err() {
                 return;
             }
-            spares += usize::from(spares < SPARES);
+            spares += usize::from(spares < MAX_SPARES);
             self.full.remove(0);
         }
     }

@@ -56,7 +56,7 @@ pub(crate) struct Writer {
     piece: usize,
 }
 
-/// The place at which a writer begins.
+/// The position at which a writer begins.
 pub(crate) struct WriterStart {
     pub(crate) segment: Segment,
     pub(crate) at: u64,
@@ -72,14 +72,14 @@ pub(crate) struct WriterConfig {
     pub(crate) epoch: u64,
     pub(crate) sync: SyncPolicy,
     pub(crate) frame_size: usize,
-    /// The largest body of a frame in bytes.
+    /// The maximum size of a frame's body in bytes.
     pub(crate) most: usize,
     /// With a sync for each batch, unfinished batches are written from this many bytes on.
     pub(crate) piece: usize,
 }
 
 impl Writer {
-    /// Begins at this place.
+    /// Begins at this position.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -89,7 +89,7 @@ impl Writer {
         helper: Helper,
         shared: Arc<Shared>,
     ) -> Result<Self, Error> {
-        // Without a sync for each batch, early writes only reach the system's cache and gain nothing.
+        // Without a sync for each batch, early writes only reach the page cache and gain nothing.
         let piece = if config.sync == SyncPolicy::Batch { config.piece } else { usize::MAX };
         let mut batch = Batch::new(config.frame_size, config.most, piece);
         batch.go_to(&start.segment.lead(start.at)?);
@@ -164,7 +164,7 @@ impl Writer {
         }
     }
 
-    /// Forgets the events that are in memory only. Their batch was rewound, and they will come again.
+    /// Drops the events that are only in memory. Their batch was rewound, and they will be redelivered.
     pub(crate) fn rewind(&mut self) {
         self.next = self.batch.first().unwrap_or(self.next);
         self.batch.clear();
@@ -182,7 +182,7 @@ impl Writer {
     /// Writes the batch, and syncs it if the policy says so.
     ///
     /// # Errors
-    /// [`Error`]. Nothing of the batch counts as written then, and the writer must not be used again.
+    /// [`Error`]. After an error none of the batch counts as written, and the writer must not be used again.
     pub(crate) fn commit(&mut self) -> Result<(), Error> {
         if self.is_idle() {
             return Ok(());
@@ -202,7 +202,7 @@ impl Writer {
     /// Writes a mark, and syncs everything.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// The same as [`commit`](Self::commit).
     pub(crate) fn mark(&mut self, kind: Kind) -> Result<(), Error> {
         self.take_back()?;
         self.batch.mark(self.next);
@@ -225,7 +225,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the rest of the batch, with one call of the system for each segment.
+    /// Writes the rest of the batch, with one system call for each segment.
     fn write(&mut self, kind: Kind) -> Result<(), Error> {
         self.take_back()?;
         self.batch.end();
@@ -283,18 +283,18 @@ impl Writer {
     /// Changes to the next segment, which has at least `room` bytes for frames.
     fn change(&mut self, room: u64) -> Result<(), Error> {
         if self.ahead.is_some() {
-            // The next segment's frames don't claim that this one is whole. Both are synced when the batch
+            // The next segment's frames don't claim that this one is complete. Both are synced when the batch
             // ends.
             self.leave_ahead();
         } else if self.sync == SyncPolicy::Batch {
-            // The next segment's frames claim that this one is whole, so it must be durable first.
+            // The next segment's frames claim that this one is complete, so it must be durable first.
             self.sync()?;
         }
         let next = self.helper.take((HEAD + room).next_multiple_of(BLOCK as u64))?;
         self.enter(next, SystemTime::now(), self.segment.size)
     }
 
-    /// Seals the segment, of which `used` bytes count for the size of later ones, and continues in `next`.
+    /// Seals the segment and continues in `next`. Its `used` bytes determine the size of later segments.
     fn enter(&mut self, next: Segment, ended: SystemTime, used: u64) -> Result<(), Error> {
         storage::changed(&next.path)?;
         let full = SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended };
@@ -309,11 +309,11 @@ impl Writer {
         self.segment_first..self.written
     }
 
-    /// Applies retention between two batches. With the time of its last event, the current segment is sealed
-    /// first.
+    /// Applies retention between two batches. If the time of the last event is given, the current segment is
+    /// sealed first.
     pub(crate) fn expire(&mut self, last_written: Option<SystemTime>) -> Result<(), Error> {
         self.take_back()?;
-        // On a full disk there may be no next segment. The current one still works, so this is tried again.
+        // On a full disk there may be no next segment. The current one still works, so this is retried later.
         if let Some(ended) = last_written
             && let Ok(next) = self.helper.take(2 * BLOCK as u64)
         {

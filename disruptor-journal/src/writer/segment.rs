@@ -14,7 +14,7 @@ use crate::format::{frame, segment};
 use crate::recover::Listing;
 use crate::storage::{self, BLOCK, Direct, Directory, Entry};
 
-/// A file that takes frames.
+/// A segment file that is open for writing frames.
 #[derive(Clone, Debug)]
 pub(crate) struct Segment {
     pub(crate) id: u64,
@@ -23,8 +23,8 @@ pub(crate) struct Segment {
     pub(super) direct: Option<Arc<Direct>>,
     pub(crate) path: Entry,
     pub(crate) size: u64,
-    /// Frames are written only before this offset, which is at a block. The helper fills more of the file
-    /// first.
+    /// Frames are written only before this block-aligned offset. To go further, the helper must first fill
+    /// more of the file.
     pub(crate) filled: u64,
 }
 
@@ -42,8 +42,8 @@ impl Segment {
         Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0 }
     }
 
-    /// Opens an existing segment whose frames end at `end`. If its file has holes, since an earlier writer
-    /// has not filled it, this fills a first piece after the frames and leaves the rest to the helper.
+    /// Opens an existing segment whose frames end at `end`. If its file has holes because an earlier writer
+    /// didn't finish filling it, this fills one piece after the frames and leaves the rest to the helper.
     pub(crate) fn open_filled(
         path: &Entry,
         head: &segment::SegmentHead,
@@ -59,8 +59,8 @@ impl Segment {
         Ok(segment)
     }
 
-    /// The same segment, with a file of its own: the system reports a failed write to each open file once,
-    /// and the writer's sync must hear of it.
+    /// The same segment with its own file descriptor: the kernel reports a failed write once to each open
+    /// file, and the writer's sync must see the error.
     pub(super) fn reopened(&self) -> Result<Self, Error> {
         Ok(Self { file: storage::open(&self.path)?.into(), ..self.clone() })
     }
@@ -87,17 +87,17 @@ impl Segment {
     }
 }
 
-/// The first segment of a journal, unless `segment_size` is smaller.
-pub(super) const FIRST: u64 = 256 << 10;
+/// The size of a journal's first segment, unless `segment_size` is smaller.
+pub(super) const FIRST_SEGMENT_BYTES: u64 = 256 << 10;
 
-/// Makes the segments of a journal: each is twice as large as the one before, up to the largest.
+/// Creates the segments of a journal: each is twice as large as the previous one, up to the maximum.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFactory {
     pub(crate) directory: Directory,
     pub(crate) journal: u64,
     pub(crate) largest: u64,
-    /// Every block is written and synced ahead, so that a sync of frames has no metadata of the file to
-    /// write.
+    /// Every block is written and synced in advance, so that syncing frames doesn't have to write file
+    /// metadata.
     pub(crate) filled: bool,
     /// Segments are written directly, where that is possible.
     pub(crate) direct: bool,
@@ -106,17 +106,17 @@ pub(crate) struct SegmentFactory {
 impl SegmentFactory {
     /// Makes the first segment of a journal that begins with this sequence.
     ///
-    /// If that is above 0 it is segment 2, since readers know that segment 1 begins with 0.
+    /// If that sequence is above 0, this is segment 2, because readers assume that segment 1 begins at 0.
     pub(crate) fn first(&self, first: Sequence) -> Result<Segment, Error> {
         let id = if first == 0 { 1 } else { 2 };
-        let mut draft = self.create(id, FIRST.min(self.largest))?;
+        let mut draft = self.create(id, FIRST_SEGMENT_BYTES.min(self.largest))?;
         while !draft.is_filled() {
             draft.fill_piece()?;
         }
         draft.finish(self)
     }
 
-    /// Opens the segment that an earlier writer has made ahead, unless it is larger than any may be now.
+    /// Opens the segment that an earlier writer has prepared, unless it exceeds the current maximum size.
     pub(crate) fn prepared(
         &self,
         path: &Entry,
@@ -130,7 +130,7 @@ impl SegmentFactory {
         (2 * size).min(self.largest)
     }
 
-    /// Begins a segment of at least this size: from one that is not needed any more, or from nothing.
+    /// Begins a segment of at least this size, from a recycled file or a new one.
     pub(super) fn begin(&self, id: u64, size: u64) -> Result<Draft, Error> {
         for (_, path) in Listing::of(&self.directory)?.spares {
             let file = storage::open(&path)?;
@@ -139,7 +139,7 @@ impl SegmentFactory {
                 let segment = Segment::of(id, file, &path, length, self.direct);
                 return Ok(Draft { segment: Segment { filled: length, ..segment }, recycled: true });
             }
-            // Segments grow while they fill up, so this file is of no use.
+            // The segment size has changed since, so this file can't be reused.
             let _ = storage::remove(&path, "surplus");
         }
         self.create(id, size)
@@ -160,7 +160,7 @@ impl SegmentFactory {
 #[derive(Debug)]
 pub(super) struct Draft {
     segment: Segment,
-    /// The file was another segment before.
+    /// True if the file is recycled from another segment.
     recycled: bool,
 }
 
@@ -186,7 +186,7 @@ impl Draft {
         let what = if self.recycled { "recycle" } else { "segment" };
         let (journal, made, recycled) = (factory.journal, SystemTime::now(), self.recycled);
         let mut bytes = segment::SegmentHead { journal, id: *id, size: *size, made, recycled }.to_bytes();
-        // Clears the place of the first frame: an old frame there would count as one.
+        // Clears the first frame's position: an old frame there would be mistaken for a current one.
         bytes.resize(bytes.len() + frame::HEAD as usize, 0);
         storage::write_at(&self.segment.file, path, what, &bytes, 0)?;
         storage::sync(&self.segment.file, path, what)?;
@@ -198,7 +198,7 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        // A finished one has another name now.
+        // A finished segment has already been renamed.
         let _ = self.segment.path.remove();
     }
 }

@@ -1,11 +1,12 @@
 //! Prepares the next segment while the current one is written.
 //!
-//! Zeroes are written in pieces, so that the helper can answer in between. If the writer needs the next
-//! segment early, it gets one with at least a piece filled; the rest is filled ahead of its frames.
+//! Zeroes are written in pieces, so that the helper can respond to requests in between. If the writer needs
+//! the next segment early, it gets one with at least one piece filled; the rest is filled ahead of its
+//! frames.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::segment::{Draft, FIRST, Segment, SegmentFactory};
+use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
 use crate::error::Error;
 
 /// Holds the next segment from when it is made until the writer takes it.
@@ -17,8 +18,8 @@ impl Ready {
         Self(Arc::new(Mutex::new(segment)))
     }
 
-    /// Takes the next segment, if it is made and has at least `least` bytes. One that is too small is
-    /// dropped: a larger one replaces its file.
+    /// Takes the next segment, if it is ready and has at least `least` bytes. A segment that is too small is
+    /// dropped, and a larger one replaces its file.
     pub(super) fn take(&self, least: u64) -> Option<Segment> {
         self.lock().take().filter(|segment| segment.size >= least)
     }
@@ -37,13 +38,13 @@ enum Next {
     Done,
 }
 
-/// Makes segments ahead of need.
+/// Creates segments in advance.
 #[derive(Debug)]
 pub(super) struct Supply {
     pub(super) factory: SegmentFactory,
     /// The current segment, while it isn't filled to its end.
     filling: Option<Segment>,
-    /// Filling ahead has failed. It is tried again when the writer asks.
+    /// Filling ahead has failed. It is retried when the writer asks.
     is_stuck: bool,
     next: Next,
     /// The number of the next segment, and its size.
@@ -62,11 +63,11 @@ impl Supply {
         Ok(supply)
     }
 
-    /// Called when the writer has changed to another segment. If it left the last one early, after `used`
-    /// bytes, later ones needn't be much larger than that.
+    /// Called when the writer has moved on to another segment. If it left the previous one early, after
+    /// `used` bytes, later segments don't have to be much larger than that.
     pub(super) fn advance(&mut self, current: &Segment, used: Option<u64>) {
         self.filling = self.filling.take().filter(|filling| filling.id == current.id);
-        let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST));
+        let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST_SEGMENT_BYTES));
         (self.id, self.size) = (current.id + 1, self.factory.size_after(current.size).min(enough));
         self.next = Next::Due;
     }
@@ -76,7 +77,7 @@ impl Supply {
         (self.filling.is_some() && !self.is_stuck) || !matches!(self.next, Next::Done)
     }
 
-    /// Prepares one piece: of the current segment first, then of the next one. What fails is tried again when
+    /// Prepares one piece: of the current segment first, then of the next one. A failed step is retried when
     /// the writer needs it.
     pub(super) fn work(&mut self) {
         if let Some(segment) = self.filling.as_mut().filter(|_| !self.is_stuck) {
@@ -109,7 +110,8 @@ impl Supply {
         if self.size < least {
             (self.size, self.next) = (least, Next::Due);
         }
-        // A begun segment is taken as it is: another piece would delay the writer, and may not fit the disk.
+        // A partly prepared segment is taken as it is: another piece would delay the writer, and may not fit
+        // on the disk.
         let draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,
             Next::Due | Next::Done => self.make()?,

@@ -1,5 +1,5 @@
-//! Fills segments with zeroes ahead of their frames, so that a sync of frames has no metadata of the file to
-//! write.
+//! Fills segments with zeroes ahead of their frames, so that syncing frames doesn't have to write file
+//! metadata.
 
 use std::fs::File;
 use std::ops::Range;
@@ -11,20 +11,21 @@ use crate::buffer::Buffer;
 use crate::error::Error;
 use crate::storage;
 
-/// Bytes filled between two syncs. With more, a sync of frames waits longer behind this one; with less, the
-/// disk syncs more often.
+/// The bytes filled between two syncs. With more, a sync of frames waits longer behind the fill's sync; with
+/// less, the disk syncs more often.
 pub(crate) const PIECE: u64 = 4 << 20;
 
-/// Bytes written with one call. A sync of frames waits until the disk has them: with 1 MiB, commits take four
-/// times as long while a segment is filled, and that is done hardly sooner.
-const WRITE: usize = 64 << 10;
+/// The bytes written with one call. A sync of frames waits until the disk has them: with 1 MiB, commits take
+/// four times as long while a segment is being filled, and the fill hardly finishes sooner.
+const WRITE_BYTES: usize = 64 << 10;
 
 /// Writes zeroes. They are on the disk when it returns.
 pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     let written =
         write(segment, range.clone()).and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"));
     if written.is_err() {
-        // Another attempt may follow, and frames: none may be written to a page that the disk has refused.
+        // A retry or frames may follow, and neither may be written to a cached page whose write-back has
+        // failed.
         storage::drop_from_memory(&segment.file, &segment.path, range);
     }
     written
@@ -32,14 +33,14 @@ pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
 
 /// Writes zeroes that the caller syncs.
 pub(super) fn write(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
-    let zeroes = Buffer::zeroes(WRITE);
-    range.clone().step_by(WRITE).try_for_each(|at| {
-        let length = (range.end - at).min(WRITE as u64) as usize;
+    let zeroes = Buffer::zeroes(WRITE_BYTES);
+    range.clone().step_by(WRITE_BYTES).try_for_each(|at| {
+        let length = (range.end - at).min(WRITE_BYTES as u64) as usize;
         segment.write("zeroes", &zeroes[..length], at)
     })
 }
 
-/// True if parts of the file have no room on the disk, since they were never written.
+/// True if parts of the file have no blocks allocated, because they were never written.
 pub(super) fn has_holes(file: &File, path: &Path, size: u64) -> Result<bool, Error> {
     let metadata = file.metadata().map_err(Error::io("look at", path))?;
     // Always in units of 512 bytes.

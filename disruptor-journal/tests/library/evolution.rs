@@ -88,5 +88,5 @@ fn a_new_event_before_the_replay_is_still_noticed() {
     replay.replay_into(&mut producer).expect("the ring has room");
     drop((go, producer));
     let failure = running.join().err().expect("it isn't the first stored event").to_string();
-    assert!(failure.contains("came as sequence 0 is not the one"), "{failure}");
+    assert!(failure.contains("arrived as sequence 0 differs from the one"), "{failure}");
 }

@@ -93,7 +93,7 @@ fn events_can_have_any_size_up_to_a_segment() {
     }
     let too_large = journal.append(&vec![1; 12_288], true).expect_err("too large");
     assert!(matches!(too_large, Error::TooLarge { sequence: 8, bytes: 12_288, .. }), "{too_large}");
-    assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))), "it takes nothing more");
+    assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))), "it accepts no more events");
     drop(journal);
     assert_eq!(read(scratch.path()).expect("readable"), expected);
 }
@@ -166,7 +166,7 @@ fn a_journal_allows_only_one_writer() {
     let journal = small().open(scratch.path()).expect("opened");
     let refused = small().open(scratch.path()).expect_err("it is being written");
     assert!(matches!(&refused, Error::Locked { .. }), "{refused}");
-    assert!(refused.to_string().contains("there can be one writer"), "{refused}");
+    assert!(refused.to_string().contains("there can be only one writer"), "{refused}");
     // Readers need no lock.
     assert_eq!(Reader::open(scratch.path()).expect("readable").next_sequence(), 0);
     drop(journal);

@@ -1,4 +1,4 @@
-//! Tests that can share a process. Those beside this folder start, kill or change processes.
+//! Tests that can share a process. The tests next to this directory start, kill or change processes.
 
 #[path = "../common/mod.rs"]
 mod common;

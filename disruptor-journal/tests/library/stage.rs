@@ -1,4 +1,4 @@
-//! The journal as a stage: later stages see only durable events, whatever fails.
+//! The journal as a stage: downstream stages see only durable events, whatever fails.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -105,7 +105,7 @@ fn later_stages_see_only_durable_events() {
 }
 
 /// The stage fails at an event in the middle of a batch. The earlier events of the batch aren't durable and
-/// later stages don't see them, even if the error policy would skip this error and those that follow.
+/// downstream stages don't see them, even if the error policy would skip this error and those that follow.
 #[test]
 fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
     macro_rules! fails_under {
@@ -216,7 +216,7 @@ fn a_batch_whose_end_the_journal_missed_is_an_error() {
         }
         drop(producer);
         let failure = running.join().err().expect("it has failed").to_string();
-        assert!(failure.contains("ended without a word to the journal"), "{failure}");
+        assert!(failure.contains("missed the end of the batch"), "{failure}");
     });
 }
 
@@ -284,7 +284,7 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
             producer.publish(|raw| *raw = vec![first_live]).expect("open");
             drop(producer);
             let failure = running.join().err().expect("it is not the event that is due").to_string();
-            assert!(failure.contains("is not the one that the journal holds there"), "{failure}");
+            assert!(failure.contains("differs from the one in the journal"), "{failure}");
             assert_eq!(read(scratch.path()).len(), 20);
         }
     });

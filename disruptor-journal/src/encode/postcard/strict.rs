@@ -1,4 +1,4 @@
-//! Writes what `postcard::Serializer` writes, and refuses what no reader of postcard could expect.
+//! Writes the same bytes as `postcard::Serializer`, but rejects values that postcard could not decode.
 
 use std::any::type_name;
 use std::fmt::Display;
@@ -11,7 +11,8 @@ use serde::ser::{self, Serialize};
 
 use crate::encode::Encoder;
 
-/// Types that hold a value of any kind, and ask the format for its kind when they are read.
+/// Self-describing types, which hold a value of any kind and ask the format for its kind when they are
+/// decoded.
 const ANY: [&str; 5] = [
     "serde_json::value::Value",
     "serde_json::number::Number",
@@ -46,7 +47,7 @@ impl Flavor for Output<'_, '_> {
     }
 }
 
-/// Why a value was refused. In a box, so that a `Result` has the size of a pointer.
+/// Why a value was rejected. Boxed, so that a `Result` has the size of a pointer.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(Box<Reason>);
@@ -78,18 +79,18 @@ fn refused(message: impl Display) -> Refused {
     ser::Error::custom(message)
 }
 
-/// True if a struct's first field is the variant's name, as `#[serde(tag = "…")]` has it written.
+/// True if a struct's first field is the variant's name, as written by `#[serde(tag = "…")]`.
 ///
-/// A derived `Serialize` passes nothing but a tag as a bare `str`, and calls from the place where it has
-/// `begun` the struct: the `derive`. One written by hand may pass a `str`, too, but each of its calls has a
-/// place of its own.
+/// A derived `Serialize` passes a bare `str` only for a tag, and makes that call from the same source
+/// location at which it has `begun` the struct: the `derive`. A hand-written `Serialize` may also pass a
+/// `str`, but each of its calls has a different location.
 #[inline]
 fn is_tag<T: ?Sized>(begun: Option<&Location<'_>>, caller: &Location<'_>) -> bool {
     type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant")
         || (type_name::<T>() == "str" && begun.is_some_and(|begun| begun == caller || is_tagging(caller)))
 }
 
-/// True in the part of serde that adds a tag to a value which is no variant itself.
+/// True inside the serde code that adds a tag to a value that is not itself a variant.
 fn is_tagging(caller: &Location<'_>) -> bool {
     Path::new(caller.file()).ends_with("src/private/ser.rs")
 }
@@ -127,7 +128,7 @@ struct Fields<'a, F: Flavor> {
 /// A sequence or map that is being written.
 struct Elements<'a, F: Flavor> {
     serializer: &'a mut Strict<F>,
-    /// The length that is stored before them, less those that are written.
+    /// The announced length, minus the number of elements written so far.
     due: usize,
 }
 
@@ -185,7 +186,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         Ok(ser::Serializer::collect_str(&mut self.0, value)?)
     }
 
-    // `()` has no bytes: what is written for it is what comes before the value.
+    // `()` has no bytes, so serializing it writes only the prefix that precedes the value.
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Refused> {
         ser::Serializer::serialize_some(&mut self.0, &())?;
@@ -259,7 +260,8 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
     #[inline]
     #[track_caller]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'a, F>, Refused> {
-        // No Rust name: serde_json, toml and others mark values so that only their own format understands.
+        // This is not a Rust name: serde_json, toml and others use such names to mark values that only their
+        // own format understands.
         if name.starts_with('$') {
             return Err(refused(format_args!("postcard could not decode a `{name}`: journal it as text")));
         }
@@ -305,7 +307,7 @@ tuples! {
     SerializeTupleVariant::serialize_field
 }
 
-/// The same for named fields, of which none may be left out.
+/// The equivalent for named fields, none of which may be omitted.
 macro_rules! structs {
     ($($kind:ident)*) => {$(
         impl<F: Flavor> ser::$kind for Fields<'_, F> {
@@ -349,7 +351,7 @@ impl<F: Flavor> Elements<'_, F> {
     fn finish(self) -> Result<(), Refused> {
         match self.due {
             0 => Ok(()),
-            _ => Err(refused("a sequence or map has another length than it has announced")),
+            _ => Err(refused("a sequence or map has a different length than it announced")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which types survive postcard, and what is said of the others.
+//! Which types survive postcard, and the error messages for the others.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,7 +14,7 @@ fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     Ok(bytes.to_vec())
 }
 
-/// What is said of a value that is refused when it is written.
+/// The error message for a value that is rejected when it is encoded.
 fn refusal<T: Serialize + Debug>(value: &T) -> String {
     encode(value).expect_err(&format!("{value:?} could not be decoded"))
 }
@@ -106,7 +106,7 @@ struct SkipsInTuple(
     #[serde(default)] u64,
 );
 
-/// Written by hand, with a field that is a `str`: it is no tag.
+/// Hand-written, with a `str` field that is not a tag.
 #[derive(Debug, Deserialize)]
 struct ByHand {
     #[allow(dead_code, reason = "it is only written")]
@@ -184,10 +184,10 @@ fn values_of_any_kind_are_refused() {
 fn lengths_that_are_unknown_or_wrong_are_refused() {
     let said = refusal(&Flattens { id: 7, skips: Skips::default() });
     assert!(said.contains("`#[serde(flatten)]`"), "{said}");
-    assert!(refusal(&Miscounts).contains("another length than it has announced"));
+    assert!(refusal(&Miscounts).contains("a different length than it announced"));
 }
 
-/// Their `Serialize` does not tell them from types that can be decoded.
+/// Their `Serialize` doesn't distinguish them from types that can be decoded.
 #[test]
 fn a_check_finds_what_writing_cannot_see() {
     for value in [Untagged::Number(7), Untagged::Text("a".to_owned())] {
@@ -197,7 +197,7 @@ fn a_check_finds_what_writing_cannot_see() {
             "{said}"
         );
     }
-    // The variants behind one that is skipped count from another number when they are read.
+    // The variants after a skipped variant are numbered differently when they are decoded.
     for value in [SkipsVariant::First, SkipsVariant::Second] {
         assert!(check_postcard(&value).is_err(), "{value:?}");
     }
@@ -212,7 +212,7 @@ fn bytes_behind_a_value_are_refused() {
     from_postcard(&mut number, &[7]).expect("a number");
     assert_eq!(number, 7);
     let said = from_postcard(&mut number, &[8, 0]).expect_err("a byte too many").to_string();
-    assert_eq!((said.as_str(), number), ("1 bytes behind the value", 7));
+    assert_eq!((said.as_str(), number), ("1 bytes after the value", 7));
 }
 
 #[test]

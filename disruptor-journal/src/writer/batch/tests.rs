@@ -1,4 +1,4 @@
-//! What a batch is in memory, byte by byte.
+//! Tests the in-memory layout of a batch, byte by byte.
 
 use super::*;
 use crate::format::frame::MAGIC;
@@ -71,7 +71,7 @@ fn what_is_written_ends_with_zeroes() {
     }
 }
 
-/// Whatever its buffer does, and wherever the first frame goes: the bytes are the same, and at a block.
+/// Whatever its buffer does, and wherever the first frame goes, the bytes are the same and block-aligned.
 #[test]
 fn pieces_are_the_same_bytes_as_one_write() {
     let whole = |batch: &mut Batch| {
@@ -109,13 +109,13 @@ fn pieces_are_the_same_bytes_as_one_write() {
     let expected_bytes = whole(&mut expected);
     assert!(handed > 50 && expected_bytes.len() == written.len());
     assert!(expected_bytes == written);
-    // And the block that both are in goes on in the next.
+    // The block that they share continues in the next piece.
     let event = [7; 100];
     for batch in [&mut expected, &mut pieces] {
         assert!(push(batch, 1000, &event).is_ok());
     }
     assert!(expected.lead > 0 && whole(&mut expected) == whole(&mut pieces));
-    // In another place, with what it holds.
+    // The batch moves to another offset, with its contents.
     assert!(push(&mut expected, 1001, &event).is_ok());
     expected.go_to(&[]);
     let moved = whole(&mut expected);
