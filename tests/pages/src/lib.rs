@@ -29,3 +29,5 @@ mod pollers {}
 mod publishing {}
 #[doc = include_str!("../../../docs/library/streams.md")]
 mod streams {}
+#[doc = include_str!("../../../docs/start/rust.md")]
+mod tutorial {}
