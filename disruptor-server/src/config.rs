@@ -220,7 +220,7 @@ mod tests {
         let route = |from, to| format!("- name: {from}\n  stages: {{copy: {{route: {{to: {to}}}}}}}\n");
         let text = format!("pipelines:\n{}{}- name: c\n", route("a", "b"), route("b", "a"));
         let error = open(&text).expect_err("a circle");
-        assert!(error.contains("3:31: events would go round for ever: `a` -> `b` -> `a`"), "{error}");
+        assert!(error.contains("3:31: the pipelines would form a cycle: `a` -> `b` -> `a`"), "{error}");
         open(&format!("pipelines:\n{}{}- name: c\n", route("a", "b"), route("b", "c"))).expect("no circle");
     }
 

@@ -124,7 +124,7 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
 /// # Errors
 /// Returns an [`Error`] if the file has mistakes, or if an example can't run.
 pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<ExampleResult>)>, Error> {
-    let mut kinds = StageKinds::default().trial();
+    let mut kinds = StageKinds::default().dry_run();
     let config = Config::open_any(file, &mut kinds)?;
     let mut results = Vec::new();
     for definition in &config.pipelines {

@@ -1,5 +1,5 @@
 //! Tries the examples that stand beside a pipeline's definition. Stages that send events anywhere, or write
-//! them, only look as if they did.
+//! them, pass every event instead.
 
 use std::path::Path;
 use std::thread;
@@ -11,11 +11,11 @@ use serde_json::Value;
 
 use super::{Pipeline, StageKinds};
 
-/// The time between two looks whether the stages are done.
-const LOOK: Duration = Duration::from_millis(1);
+/// How often to check whether the stages are done.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long an example may take. Filters that never end are mistakes, too.
-const LIMIT: Duration = Duration::from_secs(30);
+/// How long an example may take. A filter may never end.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What an example has shown.
 #[derive(Clone, Debug, PartialEq)]
@@ -47,7 +47,7 @@ pub(crate) fn run_examples(
     kinds: &StageKinds,
     directory: &Path,
 ) -> Result<Vec<ExampleResult>, Vec<Problem>> {
-    let kinds = kinds.trial();
+    let kinds = kinds.dry_run();
     Pipeline::validate(definition, &kinds)?;
     let mut results = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
@@ -75,11 +75,11 @@ fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Proble
     }
     let begun = Instant::now();
     while let Some(stage) = pipeline.report().stages.iter().find(|stage| stage.lag > 0) {
-        if begun.elapsed() > LIMIT {
-            let text = format!("`{}` hasn't handled the events in {} s", stage.name, LIMIT.as_secs());
+        if begun.elapsed() > TIMEOUT {
+            let text = format!("`{}` hasn't handled the events in {} s", stage.name, TIMEOUT.as_secs());
             return Err(Problem::new(text).help("look for a filter that never ends"));
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     let mut differences = Vec::new();
     for (stage, expected) in &example.passes {

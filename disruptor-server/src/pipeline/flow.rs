@@ -14,7 +14,7 @@ use crate::stages::view::PureStage;
 /// The stage that every pipeline has.
 pub(super) const JOURNAL: &str = "journal";
 
-/// The stage that copies events to other servers. Every replicated pipeline has it.
+/// The stage that replicates events to other servers. Every replicated pipeline has it.
 pub(super) const REPLICATE: &str = disruptor_cluster::replication::REPLICATE;
 
 /// The stages in their order.

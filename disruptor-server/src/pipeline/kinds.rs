@@ -40,7 +40,7 @@ impl StageKinds {
 
     /// Returns the same for a dry run of examples, in which stages and inputs need no permissions.
     #[must_use]
-    pub(crate) fn trial(&self) -> Self {
+    pub(crate) fn dry_run(&self) -> Self {
         let mut kinds = self.apart().local();
         kinds.stages.is_dry_run = true;
         kinds

@@ -18,7 +18,7 @@ use crate::inlet::{Inlet, InletError};
 
 /// The number of events that a target may take in before the stage's position is stored: a part of those
 /// whose ids it knows.
-const MOST_UNSTORED: Sequence = 25_000;
+const MAX_UNSTORED_EVENTS: Sequence = 25_000;
 
 /// How the ids of routed events begin.
 const ID_PREFIX: &str = "route/";
@@ -200,8 +200,9 @@ impl Deliveries {
 
     /// Whether the stage's position must be stored now.
     pub(super) fn must_store(&self) -> bool {
-        let is_far =
-            |target: &Target| target.first_unstored.is_some_and(|first| target.last - first > MOST_UNSTORED);
+        let is_far = |target: &Target| {
+            target.first_unstored.is_some_and(|first| target.last - first > MAX_UNSTORED_EVENTS)
+        };
         self.targets.values().any(is_far)
     }
 

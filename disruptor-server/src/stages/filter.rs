@@ -9,7 +9,7 @@ use super::view::{Passage, View};
 use super::{Check, Context, Kind};
 
 /// The most events in a batch. Later stages wait for that many.
-const BATCH: usize = 64;
+const MAX_BATCH_EVENTS: usize = 64;
 
 /// The definition of a `filter` or a `map`.
 pub(super) struct Filter<'a> {
@@ -51,7 +51,7 @@ struct Pure {
 
 impl Handler for Pure {
     fn batch(&self) -> usize {
-        BATCH
+        MAX_BATCH_EVENTS
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {

@@ -84,15 +84,15 @@ impl Neighbours {
         if let Some(neighbour) = open.get(name) {
             return Ok(neighbour.inlet.clone());
         }
-        let remedy = match closest(name, open.keys().map(String::as_str)) {
+        let hint = match closest(name, open.keys().map(String::as_str)) {
             Some(closest) => format!("create it, or name `{closest}` instead"),
             None => "create it".to_owned(),
         };
-        Err(format!("there is no pipeline `{name}`, so its events wait here: {remedy}"))
+        Err(format!("there is no pipeline `{name}`, so its events wait here: {hint}"))
     }
 }
 
-/// Finds pipelines in a file that would publish to each other in a circle.
+/// Finds pipelines in a file that would publish to each other in a cycle.
 pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)> {
     let all: BTreeMap<_, BTreeSet<_>> = definitions
         .iter()
@@ -107,10 +107,10 @@ fn check<'a>(
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
     for (target, place) in targets(definition) {
-        let Some(way) = find_way(&target, &definition.name, &targets_of) else { continue };
-        let way: Vec<_> =
-            [&definition.name].into_iter().chain(&way).map(|name| format!("`{name}`")).collect();
-        let text = format!("events would go round for ever: {}", way.join(" -> "));
+        let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
+        let path: Vec<_> =
+            [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
+        let text = format!("the pipelines would form a cycle: {}", path.join(" -> "));
         let help = "let the last of them publish to a pipeline that doesn't lead back";
         return Err(Problem::new(text).at(place).help(help));
     }
@@ -118,20 +118,20 @@ fn check<'a>(
 }
 
 /// Returns the pipelines from `from` to `to` through which events can pass.
-fn find_way<'a>(
+fn find_path<'a>(
     from: &str,
     to: &str,
     targets_of: &impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Option<Vec<String>> {
-    let (mut ways, mut seen) = (vec![vec![from.to_owned()]], BTreeSet::from([from.to_owned()]));
-    while let Some(way) = ways.pop() {
-        let last = way.last().expect("each way begins somewhere");
+    let (mut paths, mut seen) = (vec![vec![from.to_owned()]], BTreeSet::from([from.to_owned()]));
+    while let Some(path) = paths.pop() {
+        let last = path.last().expect("each path begins somewhere");
         if last == to {
-            return Some(way);
+            return Some(path);
         }
         for next in targets_of(last).into_iter().flatten() {
             if seen.insert(next.clone()) {
-                ways.push(way.iter().chain([next]).cloned().collect());
+                paths.push(path.iter().chain([next]).cloned().collect());
             }
         }
     }

@@ -12,7 +12,7 @@ use super::view::{Passage, PureStage, View};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
 
 /// The most events in a batch.
-const BATCH: usize = 1_024;
+const MAX_BATCH_EVENTS: usize = 1_024;
 
 /// Chooses the pipeline for each event.
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ struct Route {
 
 impl Handler for Route {
     fn batch(&self) -> usize {
-        BATCH
+        MAX_BATCH_EVENTS
     }
 
     fn is_full(&self) -> bool {

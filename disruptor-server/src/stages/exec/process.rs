@@ -43,7 +43,7 @@ const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPD
 /// Why a program didn't answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// It couldn't start, or has ended without reading anything, so the events aren't at fault.
+    /// It couldn't start, or hasn't read the events, so they aren't at fault.
     Broken(String),
     /// It has got the events, and they may be at fault.
     Failed(String),
@@ -150,25 +150,25 @@ impl Program {
     /// Fails if the program has written something since its last answers.
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
         self.read()?;
-        if self.answers.is_empty() {
-            return Ok(());
-        }
-        let trouble = self.surplus(", so earlier answers may have been taken for the wrong events");
-        let (Trouble::Broken(reason) | Trouble::Failed(reason) | Trouble::Early(reason)) = trouble;
-        // No dead letter records this, and the stage's next error replaces it in the status.
-        log(format_args!("{reason}"));
-        Err(Trouble::Broken(reason))
+        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(true)) }
     }
 
-    fn surplus(&self, consequence: &str) -> Trouble {
-        let trouble = self.failed(&format!(
-            "it has written more lines than it got{consequence}; only answers may go to its standard output, \
-             and that had {}",
-            quote(&self.answers)
-        ));
-        match trouble {
-            Trouble::Failed(reason) if self.may_be_starting => Trouble::Early(reason),
-            trouble => trouble,
+    /// Reports too many lines. `may_be_old` says that one of them may answer an earlier event.
+    fn surplus(&self, may_be_old: bool) -> Trouble {
+        let (name, output) = (&self.name, quote(&self.answers));
+        let reason = format!(
+            "the program `{name}` was ended: it has written more lines than it got, among them {output}; \
+             only answers may go to its standard output"
+        );
+        if may_be_old {
+            let reason = format!("{reason}. Earlier answers may have been taken for the wrong events");
+            // No dead letter records this, and the stage's next error replaces it in the status.
+            log(format_args!("{reason}"));
+            Trouble::Broken(reason)
+        } else if self.may_be_starting {
+            Trouble::Early(reason)
+        } else {
+            Trouble::Failed(reason)
         }
     }
 
@@ -218,6 +218,7 @@ impl Program {
         if !self.may_be_starting {
             self.check_quiet()?;
         }
+        let may_be_behind = self.reader.is_none() && self.written.0 > 0;
         self.written.1 = self.written.0;
         let (mut sent, mut answered, mut searched) = (0, 0, 0);
         let mut deadline = Instant::now() + timeout;
@@ -233,7 +234,12 @@ impl Program {
                 return Err(self.ended());
             } else if arrival == Arrival::Nothing && !self.wait(sent < lines.len(), deadline)? {
                 let reason = format!("it has given no answer for {}", humantime::format_duration(timeout));
-                return Err(self.failed(&format!("{reason}; does it flush its output after each line?")));
+                return Err(if self.has_read_any() {
+                    self.failed(&format!("{reason}; does it flush its output after each line?"))
+                } else {
+                    let text = format!("the program `{}` doesn't read its input: {reason}", self.name);
+                    Trouble::Broken(text + "; raise `timeout` if it takes that long to start")
+                });
             }
             if self.answers.len() > MAX_ANSWER_BYTES {
                 return Err(self.failed(&format!("its answer has more than {} MiB", MAX_ANSWER_BYTES >> 20)));
@@ -245,7 +251,7 @@ impl Program {
         let has_read_all = sent == lines.len() && self.unread() < last_line as u64;
         let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
         if answered > count || answers.pop().is_some_and(|rest| !rest.is_empty()) {
-            return Err(self.surplus(""));
+            return Err(self.surplus(may_be_behind));
         }
         let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
         let limit = if self.reader.is_some() || !has_read_all {
@@ -262,7 +268,7 @@ impl Program {
             self.settle(Instant::now() + limit)?;
         }
         if self.answers.len() > searched || sent < lines.len() || !has_read_all && self.unread() > 0 {
-            return Err(self.surplus(""));
+            return Err(self.surplus(may_be_behind));
         }
         self.answers.clear();
         self.may_be_starting = false;
@@ -345,12 +351,13 @@ impl Program {
             None => "it has closed its output".to_owned(),
         };
         let text = format!("the program `{}` has ended: {status}{}", self.name, self.last_words());
+        if self.has_read_any() { Trouble::Failed(text) } else { Trouble::Broken(text) }
+    }
+
+    /// Whether the program has read a part of the present lines. Otherwise they can't be at fault.
+    fn has_read_any(&self) -> bool {
         let (written, before) = self.written;
-        if written.saturating_sub(self.unread()) <= before {
-            Trouble::Broken(text)
-        } else {
-            Trouble::Failed(text)
-        }
+        written.saturating_sub(self.unread()) > before
     }
 
     fn last_words(&self) -> String {
@@ -440,8 +447,13 @@ mod tests {
     fn program_that_answers_too_much_or_nothing_is_refused() {
         let more = ask(&mut shell("read line; printf 'a\\nb\\n'; read line"), "a\n");
         assert!(matches!(&more, Err(Trouble::Failed(text)) if text.contains("more lines")), "{more:?}");
-        let nothing = shell("read line; read line").ask(b"a\n", 1, Duration::from_millis(10));
-        assert!(matches!(&nothing, Err(Trouble::Failed(text)) if text.contains("flush")), "{nothing:?}");
+        let mut deaf = Program::start("test", &["sleep", "600"].map(str::to_owned)).expect("started");
+        let nothing = deaf.ask(b"a\n", 1, Duration::from_millis(10));
+        assert!(matches!(&nothing, Err(Trouble::Broken(text)) if text.contains("`timeout`")), "{nothing:?}");
+        let mut silent = shell("read line; read line");
+        silent.write(b"a\n").expect("written");
+        silent.settle(Instant::now() + LONG).expect("it reads the line");
+        assert!(silent.has_read_any());
     }
 
     #[test]
