@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use client::{Answer, begin, read_head};
+use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use progress::{Patience, until, within};
 use serde_json::{Value, json};
@@ -57,7 +58,27 @@ fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server,
         ..ClusterSettings::default()
     };
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.join(node)).cluster(settings);
-    (server.start().expect("started"), gossip)
+    (server.stage("count", Count::default).start().expect("started"), gossip)
+}
+
+/// A custom stage that rejects each event with the number of events so far.
+#[derive(Default)]
+struct Count(u8);
+
+impl Stage for Count {
+    fn handle(&mut self, _: &Event<'_>) -> Result<Verdict, BoxError> {
+        self.0 += 1;
+        Ok(Verdict::Reject(self.0.to_string()))
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        Some(vec![self.0])
+    }
+
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        [self.0] = snapshot.try_into()?;
+        Ok(())
+    }
 }
 
 fn call(server: SocketAddr, request: &str, headers: &[&str], body: &str) -> Answer {
@@ -121,6 +142,33 @@ fn pipelines_have_copies_that_take_over() {
         let mut patience = Patience::default();
         while scratch.path().join("a/orders").exists() {
             patience.check("the copy is still there");
+        }
+        second.stop(Duration::from_secs(30)).expect("stopped");
+        first.stop(Duration::from_secs(30)).expect("stopped");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
+    within("the state and the counts of a custom stage survive failovers", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = Nats::start(scratch.path());
+        let (first, gossip) = start(&nats, scratch.path(), "a", None);
+        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+        let servers = [first.address(), second.address()];
+        let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< count >"}"#;
+        call(servers[A], "POST /api/v1/disruptor", &[], definition).expect(201);
+        let stage =
+            |server| call(server, &format!("GET {ORDERS}"), &[], "").json()["status"]["stages"][0].take();
+        for (events, leader) in (1..).zip([A, B, A, B]) {
+            let server = servers[leader];
+            until("the server has the pipeline", || stage(server)["position"] == events - 1);
+            let promote = || call(server, "POST /api/v1/cluster/pipelines/orders/promote", &[], "");
+            until("it leads", || promote().status == 200);
+            let outcome = call(server, &format!("{PUBLISH}?until=count"), &[], "{}").expect(200).json();
+            assert_eq!(outcome["reason"], events.to_string(), "{outcome}");
+            assert_eq!(stage(server)["counts"]["rejected"], events);
         }
         second.stop(Duration::from_secs(30)).expect("stopped");
         first.stop(Duration::from_secs(30)).expect("stopped");

@@ -31,18 +31,18 @@ impl Backlog {
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
         self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
-        let progress = source.progress(source.next_sequence(), size / 2);
-        // States go first: a copy that has a position then has the state that was saved before it.
-        for state in source.new_states()? {
-            self.add_state(state, size, keep);
-        }
-        // So do dead letters, because no later leader handles their events again.
+        // What is read later covers more, and goes first: a state must not be ahead of its position, and no
+        // position may pass a dead letter, because no later leader handles those events again.
+        let states = source.new_states()?;
+        // Only a whole position has counts, so the record waits for its events instead of ending before them.
+        let progress = source.progress(Sequence::MAX, usize::MAX);
         for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
             self.records.extend(split(&whole(letter), size).map(dead_letter));
             self.dead_letters += 1;
         }
-        self.add_progress(progress, size);
+        self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
+        states.into_iter().for_each(|state| self.add_state(state, size, keep));
         Ok(())
     }
 

@@ -145,7 +145,12 @@ impl<'a> StreamCopy<'a> {
         match record {
             Record::Progress(consumers) => {
                 for progress in consumers {
-                    self.replica.apply(&progress.clone().into())?;
+                    // A leader that reads its own records again may have a state that is further ahead.
+                    let is_outdated = self.place.is_leader()
+                        && self.replica.saved_up_to(&progress.consumer) > Some(progress.position);
+                    if !is_outdated {
+                        self.replica.apply(&progress.clone().into())?;
+                    }
                 }
             }
             // A leader reads its own records again after a crash. It may have saved a newer state since, and

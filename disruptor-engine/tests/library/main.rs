@@ -2,6 +2,8 @@
 
 mod agents;
 mod agents_random;
+mod agents_state;
 mod expiry;
 mod replica;
+mod supervise;
 mod tasks;

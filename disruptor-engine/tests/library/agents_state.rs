@@ -1,0 +1,273 @@
+//! The state of durable agents: new builds, lost snapshots, long replays, and agents that outlive their engine.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use disruptor_engine::{
+    Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Start, Stream,
+};
+use disruptor_journal::{Decode, Encode, Encoder};
+use progress::{LONG, until, within};
+
+/// A message as the build `VERSION` knows it. The second build has added the fee.
+#[derive(Debug, Default)]
+struct Deposit<const VERSION: u8> {
+    amount: u8,
+    fee: u8,
+}
+
+impl<const VERSION: u8> Encode for Deposit<VERSION> {
+    fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+        into.put(&[VERSION, self.amount, self.fee][..=usize::from(VERSION)]);
+        Ok(())
+    }
+}
+
+impl<const VERSION: u8> Decode for Deposit<VERSION> {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        *self = match *bytes {
+            [1, amount] => Self { amount, fee: 0 },
+            [2, amount, fee] if VERSION >= 2 => Self { amount, fee },
+            [] => panic!("no version"),
+            _ => Err("unknown version")?,
+        };
+        Ok(())
+    }
+}
+
+/// Adds up amounts and fees. Its snapshot has the format of a message.
+struct Ledger<const VERSION: u8>(Deposit<VERSION>, Arc<Mutex<(u8, u8)>>);
+
+impl<const VERSION: u8> Ledger<VERSION> {
+    fn show(&self) -> Result<(), BoxError> {
+        *self.1.lock().expect("no panic") = (self.0.amount, self.0.fee);
+        Ok(())
+    }
+}
+
+impl<const V: u8> Agent<Deposit<V>> for Ledger<V> {
+    fn handle(&mut self, deposit: &Deposit<V>, _: &mut Context<'_, Deposit<V>>) -> Result<(), BoxError> {
+        self.0 = Deposit { amount: self.0.amount + deposit.amount, fee: self.0.fee + deposit.fee };
+        self.show()
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        Some([V, self.0.amount, self.0.fee][..=usize::from(V)].to_vec())
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
+        self.0.decode(state)?;
+        self.show()
+    }
+}
+
+/// Publishes these payloads, and runs a build until it is idle or halted. Returns its sums, or why it halted.
+fn run<const VERSION: u8>(
+    directory: &Path,
+    payloads: &[&[u8]],
+    given_up: &[i64],
+) -> Result<(u8, u8), String> {
+    let sums = Arc::new(Mutex::new((0, 0)));
+    let shown = Arc::clone(&sums);
+    let ledger =
+        AgentOptions::new("ledger", move || Ledger::<VERSION>(Deposit::default(), Arc::clone(&shown)));
+    let ledger = given_up.iter().fold(ledger, |ledger, message| ledger.give_up_on(*message));
+    let mut engine = Engine::builder().agent(ledger).durable(directory).start().expect("started");
+    for payload in payloads {
+        let mut publisher = engine.stream().expect("it is durable").publisher();
+        publisher.publish(*payload).expect("published").wait().expect("committed");
+    }
+    let mut halted = None;
+    until("it is idle or halted", || {
+        halted = engine.agents().remove(0).halted;
+        halted.is_some() || engine.is_idle()
+    });
+    engine.stop(LONG).expect("nobody is busy");
+    halted.map_or(Ok(*sums.lock().expect("no panic")), Err)
+}
+
+#[test]
+fn messages_and_snapshots_gain_a_field() {
+    within("messages and snapshots gain a field", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        assert_eq!(run::<1>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
+        assert_eq!(run::<2>(scratch.path(), &[&[1, 5], &[2, 40, 3]], &[]), Ok((75, 3)));
+        fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
+        assert_eq!(run::<2>(scratch.path(), &[], &[]), Ok((75, 3)), "a replay reads both versions");
+    });
+}
+
+#[test]
+fn an_undecodable_message_halts_the_agent_until_it_is_decoded_or_given_up() {
+    within("an undecodable message halts the agent", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let error =
+            run::<1>(scratch.path(), &[&[1, 10], &[2, 20, 1], &[], &[1, 5]], &[]).expect_err("halted");
+        assert!(error.starts_with("message 1 can't be decoded: unknown version"), "{error}");
+        let error = run::<2>(scratch.path(), &[], &[]).expect_err("halted");
+        assert!(error.contains("panic: no version") && error.contains("give_up_on(2)"), "{error}");
+        assert!(!scratch.path().join("dead").exists(), "nothing is skipped");
+        assert_eq!(run::<2>(scratch.path(), &[], &[2]), Ok((35, 1)));
+        let letters = Stream::open(scratch.path()).expect("opened").dead_letters().expect("opened");
+        assert_eq!((letters.len(), letters.get(0, |it| it.event.sequence).expect("read")), (1, Some(2)));
+    });
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_loaded_halts_the_agent_until_it_is_moved_away() {
+    within("a snapshot that cannot be loaded halts the agent", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let snapshot = scratch.path().join("consumers/ledger/snapshot");
+        assert_eq!(run::<2>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
+        let newer = fs::read(&snapshot).expect("readable");
+        let error = run::<1>(scratch.path(), &[&[1, 5]], &[]).expect_err("halted");
+        let way_out = format!("move {} away", snapshot.display());
+        assert!(error.contains("before event 2") && error.contains(&way_out), "{error}");
+        assert_eq!(fs::read(&snapshot).expect("readable"), newer, "it isn't overwritten");
+        for damaged in [&newer[..newer.len() - 1], &[]] {
+            fs::write(&snapshot, damaged).expect("written");
+            assert!(run::<2>(scratch.path(), &[], &[]).expect_err("halted").contains(&way_out));
+        }
+        fs::remove_file(snapshot).expect("removed");
+        assert_eq!(run::<1>(scratch.path(), &[], &[]), Ok((35, 0)));
+    });
+}
+
+/// Counts its messages, and publishes two for each that is below 1,000.
+struct Echo {
+    count: u64,
+    shown: Arc<AtomicU64>,
+    /// It waits for this before each message.
+    gate: Option<Arc<Mutex<Receiver<()>>>>,
+}
+
+impl Agent<u64> for Echo {
+    fn handle(&mut self, number: &u64, context: &mut Context<'_, u64>) -> Result<(), BoxError> {
+        if let Some(gate) = &self.gate {
+            let _ = gate.lock().expect("no panic").recv();
+        } else if *number < 1_000 {
+            context.publish(number + 1_000)?;
+            context.publish_at(SystemTime::now() + LONG, number + 2_000)?;
+        }
+        self.count += 1;
+        self.shown.store(self.count, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        Some(self.count.to_le_bytes().to_vec())
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
+        self.count = u64::from_le_bytes(state.try_into()?);
+        self.shown.store(self.count, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn echo(name: &str, gate: Option<Receiver<()>>) -> (AgentOptions<u64>, Arc<AtomicU64>) {
+    let (count, gate) = (Arc::new(AtomicU64::new(0)), gate.map(|gate| Arc::new(Mutex::new(gate))));
+    let shown = Arc::clone(&count);
+    (AgentOptions::new(name, move || Echo { count: 0, shown: Arc::clone(&shown), gate: gate.clone() }), count)
+}
+
+fn start(directory: &Path, options: Options, agent: AgentOptions<u64>) -> Engine<u64> {
+    Engine::builder().stream(options).agent(agent).durable(directory).start().expect("started")
+}
+
+/// Publishes these numbers, and stops the engine when it is idle. Returns the length of its log.
+fn finish(mut engine: Engine<u64>, numbers: std::ops::Range<u64>) -> i64 {
+    let _ = engine.publisher().publish_batch(numbers).expect("published");
+    until("it is idle", || engine.is_idle());
+    engine.stop(LONG).expect("nobody is busy");
+    engine.stream().expect("it is durable").committed()
+}
+
+#[test]
+fn outputs_are_published_once_however_long_the_replay() {
+    within("outputs are published once, however long the replay", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let run = |numbers| {
+            let agent = echo("echo", None).0.workers_by_key(2, |number| *number);
+            finish(start(scratch.path(), Options::new().id_window(1), agent), numbers)
+        };
+        assert_eq!(run(0..50), 150);
+        fs::remove_file(scratch.path().join("consumers/echo_0/snapshot")).expect("removed");
+        assert_eq!(run(50..51), 153, "the position is ahead of the state");
+        fs::remove_dir_all(scratch.path().join("consumers/echo_1")).expect("removed");
+        assert_eq!(run(51..52), 156, "the outputs are ahead of the position");
+    });
+}
+
+#[test]
+fn without_a_snapshot_and_the_start_of_the_log_an_agent_refuses() {
+    within("without a snapshot and the start of the log, an agent refuses", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+        for _ in 0..6 {
+            finish(start(scratch.path(), options(), echo("echo", None).0), 1_000..1_500);
+        }
+        fs::remove_file(scratch.path().join("consumers/echo/snapshot")).expect("removed");
+        let mut engine = start(scratch.path(), options(), echo("echo", None).0);
+        until("it halts", || engine.agents()[0].halted.is_some());
+        let error = engine.agents().remove(0).halted.expect("it has halted");
+        assert!(error.contains("needs events 0 to") && error.contains("rename `echo`"), "{error}");
+        assert!(!engine.is_idle());
+        engine.stop(LONG).expect("nobody is busy");
+        drop(engine);
+
+        let (renamed, count) = echo("echo2", None);
+        let engine = start(scratch.path(), options(), renamed);
+        until("it is idle", || engine.is_idle());
+        let counts = engine.agents()[0].counts;
+        assert!(counts.expired > 0);
+        assert_eq!((counts.passed, counts.total()), (count.load(Ordering::Relaxed), 3_000));
+    });
+}
+
+#[test]
+fn an_agent_that_outlives_stop_writes_nothing() {
+    within("an agent that outlives stop writes nothing", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (release, gate) = channel();
+        let (stuck, old_count) = echo("echo", Some(gate));
+        let mut first = start(scratch.path(), Options::new(), stuck);
+        let _ = first.publisher().publish(1_000).expect("published");
+        until("it is stuck", || first.agents()[0].message.is_some());
+        first.stop(Duration::ZERO).expect_err("it is busy");
+        drop(first);
+        assert_eq!(finish(start(scratch.path(), Options::new(), echo("echo", None).0), 1_000..1_009), 10);
+        let files = || {
+            ["snapshot", "position"]
+                .map(|name| fs::read(scratch.path().join("consumers/echo").join(name)).ok())
+        };
+        let before = files();
+        drop(release);
+        until("the old agent has ended", || Arc::strong_count(&old_count) == 1);
+        assert_eq!((old_count.load(Ordering::Relaxed), files()), (1, before));
+    });
+}
+
+#[test]
+fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    stream.publisher().publish("a").expect("published").wait().expect("committed");
+    let mut old = stream.named("billing", Start::First).expect("joined");
+    stream.dead_letters().expect("opened");
+    drop(stream);
+    old.next().expect("readable").expect("it is committed");
+    old.save_snapshot(b"first").expect("nobody has taken over");
+
+    let stream = Stream::open(scratch.path()).expect("opened");
+    for result in [old.save_snapshot(b"late"), old.store(), old.reject("late"), old.give_up("late")] {
+        assert!(matches!(result, Err(Error::Fenced)), "{result:?}");
+    }
+    let mut new = stream.named("billing", Start::First).expect("joined");
+    assert_eq!(new.load_snapshot().expect("readable").as_deref(), Some(&b"first"[..]));
+    assert!(stream.dead_letters().expect("the old consumer doesn't lock them").is_empty());
+}
