@@ -19,8 +19,11 @@ use crate::{
 /// Where the dead letters are, in the directory of their stream.
 const DIRECTORY: &str = "dead";
 
-/// The length to which a reason is cut, in bytes.
-const LONGEST_REASON: usize = 10_000;
+/// The most that a dead letter has beside its event.
+const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
+
+/// The length to which a reason is cut.
+const MAX_REASON_BYTES: usize = 10_000;
 
 /// The events that consumers of a stream gave up on. You can read them, change them and send them again.
 #[derive(Clone, Debug)]
@@ -91,8 +94,11 @@ impl DeadLetters {
         if let Some(stream) = open.clone() {
             return Ok(Self { stream });
         }
+        let max_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
+        let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
         // There are few dead letters, and they are rarely read.
-        let options = Options::new().ring(64).segment_size(16 << 20).window(1 << 20).max_event(4 << 20);
+        let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
+        let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));
         let stream = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)))?;
         *open = Some(stream.clone());
         Ok(Self { stream })
@@ -111,7 +117,7 @@ impl DeadLetters {
         reason: &str,
         stored: &[u8],
     ) -> Result<(), Error> {
-        let end = (0..=reason.len().min(LONGEST_REASON)).rev().find(|end| reason.is_char_boundary(*end));
+        let end = (0..=reason.len().min(MAX_REASON_BYTES)).rev().find(|end| reason.is_char_boundary(*end));
         let reason = &reason[..end.unwrap_or(0)];
         let mut payload = sequence.to_le_bytes().to_vec();
         for text in [consumer, reason] {

@@ -10,6 +10,7 @@
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
 
+mod change;
 mod definition;
 mod examples;
 mod flow;
@@ -154,12 +155,6 @@ impl Pipeline {
         let plan = Plan::new(&definition, kinds)?;
         let failed = |error: &dyn std::fmt::Display| vec![api::Problem::new(error.to_string())];
         let before = read_definition(directory).ok();
-        for name in before.iter().flat_map(|before| before.stages.keys()) {
-            if plan.flow.graph.stage_named(name).is_none() {
-                // Retention would keep the events that this stage hasn't handled.
-                stream.remove_consumer(name).map_err(|error| failed(&error))?;
-            }
-        }
         write_definition(directory, &definition).map_err(|error| {
             failed(&format_args!("cannot write {}: {error}", directory.join(DEFINITION).display()))
         })?;
@@ -172,6 +167,10 @@ impl Pipeline {
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
+        // Last, because a change that fails is taken back, and its stages must resume where they were.
+        if let Some(before) = before.filter(|before| *before != definition) {
+            change::apply(&stream, &before, &definition, &plan.flow).map_err(|error| failed(&error))?;
+        }
         // Examples bring their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
         Ok(Self {

@@ -1,5 +1,6 @@
 //! The stages of pipelines: what they do with events, after failures and after restarts.
 
+mod custom;
 mod exec;
 mod file;
 mod inputs;

@@ -1,0 +1,39 @@
+//! What a new definition means for the backlogs of the stages that ran before.
+
+use std::collections::BTreeSet;
+
+use disruptor_api::Definition;
+use disruptor_engine::{Error, Stream};
+
+use super::flow::{Flow, JOURNAL, REPLICATE};
+use crate::util::log;
+
+/// Removes the consumers of stages that are gone, and logs each backlog that the change affects.
+pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
+    // A flow can name custom stages that have no definition.
+    let graph = old.flow.as_deref().and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
+    let in_flow = graph.stages().map(|stage| graph.name(stage));
+    let had: BTreeSet<&str> = in_flow.chain(old.stages.keys().map(String::as_str)).collect();
+    let is_stage = |name: &str| name != JOURNAL && (name != REPLICATE || old.stages.contains_key(name));
+    let pipeline = &new.name;
+    for consumer in stream.consumers() {
+        let (name, lag, position) = (consumer.name.as_str(), consumer.lag, consumer.position);
+        if !had.contains(name) || !is_stage(name) {
+            continue;
+        }
+        let backlog = format!("its backlog of {lag} events from sequence {position} on");
+        if flow.graph.stage_named(name).is_none() {
+            // Retention would keep the events that this stage hasn't handled.
+            stream.remove_consumer(name)?;
+            if lag > 0 {
+                log(format_args!("warning: the stage {pipeline}/{name} is removed with {backlog}"));
+            }
+            continue;
+        }
+        let is_changed = |stage: &str| old.stages.get(stage) != new.stages.get(stage);
+        if lag > 0 && (old.flow != new.flow || flow.before(name).any(is_changed)) {
+            log(format_args!("the stage {pipeline}/{name} gets {backlog} as the new definition filters it"));
+        }
+    }
+    Ok(())
+}
