@@ -120,7 +120,7 @@ impl Read {
         }
         let wrong = |error| Failure::new(Code::Failed, format!("cannot read event {sequence}: {error}"));
         if format == Format::Yaml && !self.data {
-            let event: serde_json::Value = serde_json::from_slice(line).map_err(wrong)?;
+            let event: &RawValue = serde_json::from_slice(line).map_err(wrong)?;
             return write_item(out, format, &event);
         }
         let event: Event<'_> = serde_json::from_slice(line).map_err(wrong)?;

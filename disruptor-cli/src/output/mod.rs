@@ -1,11 +1,14 @@
 //! Results as tables or JSON, and questions.
 
+mod yaml;
+
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::failure::Failure;
 
@@ -37,12 +40,11 @@ pub(crate) fn write_data(
     let failed = |error: &dyn std::fmt::Display| {
         Failure::new(crate::failure::Code::Failed, format!("cannot write the result: {error}"))
     };
+    let json = to_raw_value(value).map_err(|error| failed(&error))?;
     if format == Format::Yaml {
-        let text = serde_saphyr::to_string(value).map_err(|error| failed(&error))?;
-        writeln!(out, "{}", text.trim_end())?;
+        out.write_all(yaml::from_json(&json).map_err(|error| failed(&error))?.as_bytes())?;
     } else {
-        let text = serde_json::to_string(value).map_err(|error| failed(&error))?;
-        writeln!(out, "{text}")?;
+        writeln!(out, "{json}")?;
     }
     Ok(())
 }
@@ -75,9 +77,9 @@ impl<W: Write> Write for YamlList<W> {
             self.line.extend_from_slice(part);
             if self.line.ends_with(b"\n") {
                 // What isn't JSON is a message for people, and a comment for programs.
-                match serde_json::from_slice::<Value>(&self.line) {
+                match serde_json::from_slice::<&RawValue>(&self.line) {
                     Ok(value) => {
-                        let text = serde_saphyr::to_string(&[value]).map_err(io::Error::other)?;
+                        let text = yaml::from_json(&to_raw_value(&[value])?).map_err(io::Error::other)?;
                         self.out.write_all(text.as_bytes())?;
                     }
                     Err(_) => self.out.write_all(&[b"# ", &self.line[..]].concat())?,
