@@ -15,11 +15,11 @@ use crate::http::{Call, Settings};
 use crate::pipeline::Pipeline;
 use crate::retry::Patience;
 
-/// The most events in a request: a key covers no more.
-const MOST_EVENTS: u64 = 10_000;
+/// The number of events that a request with an idempotency key can have.
+const MAX_REQUEST_EVENTS: u64 = 10_000;
 
 /// The number of bytes from which a request takes no more events.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// Describes events, and publishes them.
 ///
@@ -37,6 +37,8 @@ pub struct Message<'a> {
     correlation: Option<String>,
     causation: Option<String>,
     id: Option<String>,
+    /// The number of this part under the id, and the header that says what follows it.
+    part: Option<(u32, &'static str)>,
     until: Option<(String, Duration)>,
 }
 
@@ -85,6 +87,7 @@ impl Pipeline {
             correlation: None,
             causation: None,
             id: None,
+            part: None,
             until: None,
         }
     }
@@ -112,10 +115,17 @@ impl Message<'_> {
     }
 
     /// Sets a name for these events, the `Idempotency-Key`. If you publish them again with the same id, also
-    /// after a restart of your program, the server stores them only once. It has 1 to 1,000 ASCII characters
-    /// and no spaces.
+    /// after a restart of your program, the server stores them only once. It refuses other events with the
+    /// same id. An id has 1 to 1,000 ASCII characters and no spaces.
     pub fn id(self, id: impl Into<String>) -> Self {
         Self { id: Some(id.into()), ..self }
+    }
+
+    /// Says that the events are one of several requests under the same [id](Self::id), which count from 0.
+    /// `is_last` is `None` if you can't tell. [`publish_all`](Self::publish_all) does this by itself.
+    pub fn part(self, number: u32, is_last: Option<bool>) -> Self {
+        let next = is_last.map_or("unknown", |is_last| if is_last { "last" } else { "more" });
+        Self { part: Some((number, next)), ..self }
     }
 
     /// Waits until this stage has handled the event, for at most `limit` (up to 300 seconds). For one event.
@@ -141,13 +151,11 @@ impl Message<'_> {
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
     /// With an [id](Self::id), it is safe to publish all of them again.
     pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
-        let id = self.id.clone().or_else(|| self.new_key());
         let mut total = build!(Published { sequence: -1 });
         let (mut lines, mut count, mut requests) = (vec![], 0, 0);
-        let mut send = |lines: &mut Vec<u8>, total: &mut Published| {
-            let id = id.as_ref().map(|id| format!("{id}-{requests}"));
+        let mut send = |lines: &mut Vec<u8>, total: &mut Published, is_last| {
+            let published = self.clone().part(requests, Some(is_last)).publish_lines(lines);
             requests += 1;
-            let published = Self { id, ..self.clone() }.publish_lines(&*lines);
             let published = published.map_err(|error| error.after(total.events))?;
             lines.clear();
             total.events += published.events;
@@ -155,16 +163,16 @@ impl Message<'_> {
             Ok::<_, Error>(())
         };
         for event in events {
+            if count == MAX_REQUEST_EVENTS || lines.len() >= MAX_REQUEST_BYTES {
+                send(&mut lines, &mut total, false)?;
+                count = 0;
+            }
             write_line(&event, &mut lines).map_err(|reason| Error::Data { reason, stored: total.events })?;
             lines.push(b'\n');
             count += 1;
-            if count % MOST_EVENTS == 0 || lines.len() >= MOST_BYTES {
-                send(&mut lines, &mut total)?;
-                count = 0;
-            }
         }
         if !lines.is_empty() {
-            send(&mut lines, &mut total)?;
+            send(&mut lines, &mut total, true)?;
         }
         Ok(total)
     }
@@ -178,7 +186,7 @@ impl Message<'_> {
     pub fn publish_lines(&self, mut lines: &[u8]) -> Result<Published, Error> {
         const MEDIA: &str = "application/x-ndjson";
         let events = lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
-        let fits_key = events.take(MOST_EVENTS as usize + 1).count() <= MOST_EVENTS as usize;
+        let fits_key = events.take(MAX_REQUEST_EVENTS as usize + 1).count() <= MAX_REQUEST_EVENTS as usize;
         let id = self.id.clone().or_else(|| if fits_key { self.new_key() } else { None });
         if let Some(id) = id {
             return self.send(MEDIA, lines, Some(&id), true);
@@ -226,7 +234,15 @@ impl Message<'_> {
             .call("POST /api/v1/disruptor/{pipeline}/events")
             .query(&parameters)
             .body(media, bytes);
-        call.headers.extend(id.map(|id| ("idempotency-key", id)));
+        // The keys that the client makes are for one request each.
+        let part =
+            self.id.as_ref().zip(self.part).map(|(id, (number, next))| (format!("{id}-{number}"), next));
+        match &part {
+            Some((key, next)) => {
+                call.headers.extend([("idempotency-key", key.as_str()), ("idempotency-part", next)])
+            }
+            None => call.headers.extend(id.map(|id| ("idempotency-key", id))),
+        }
         call.is_repeatable = id.is_some();
         call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;

@@ -79,7 +79,14 @@ impl Read {
 
     /// Returns the events as the server sends them: a line of JSON each.
     pub fn lines(self) -> Lines {
-        Lines { read: self, answer: None, line: vec![], has_ended: false }
+        Lines {
+            read: self,
+            answer: None,
+            line: vec![],
+            last_id: vec![],
+            is_verified: false,
+            has_ended: false,
+        }
     }
 }
 
@@ -116,6 +123,10 @@ pub struct Lines {
     read: Read,
     answer: Option<BufReader<BodyReader<'static>>>,
     line: Vec<u8>,
+    /// The event before the next one as `SEQUENCE@TIME`, with which the server notices a replaced pipeline.
+    last_id: Vec<u8>,
+    /// Whether the server takes such an id. Earlier releases refuse it.
+    is_verified: bool,
     has_ended: bool,
 }
 
@@ -130,7 +141,8 @@ enum Gap {
 
 impl Lines {
     /// Returns the next event with its sequence, or `None` at the end. It waits for new events if this
-    /// follows them. A broken connection is made again, and reading goes on after the last event.
+    /// follows them. A broken connection is made again, and reading resumes after the last event.
+    /// If the pipeline was deleted or replaced meanwhile, that is an error.
     ///
     /// # Errors
     /// Returns an [`Error`]. You can call this again, to go on at the same place.
@@ -154,6 +166,7 @@ impl Lines {
             }
         };
         self.read.start = Start::At(sequence + 1);
+        write_id(&self.line, &mut self.last_id);
         self.read.left = self.read.left.map(|left| left - 1);
         Ok(Some((sequence, &self.line)))
     }
@@ -161,7 +174,7 @@ impl Lines {
     /// Whether the next event has arrived already, at least in part. Without one, flush what you print.
     #[must_use]
     pub fn has_more(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| !answer.buffer().is_empty())
+        self.answer.as_ref().is_some_and(|answer| !answer.buffer().trim_ascii_start().is_empty())
     }
 
     /// Receives a line, and returns its sequence.
@@ -178,6 +191,8 @@ impl Lines {
             let is_quiet = self.read.follows && matches!(cause, Some(ureq::Error::Timeout(Timeout::PerRead)));
             return Err(if is_quiet { Gap::Quiet } else { Gap::Failed(http.broken(&error)) });
         }
+        // Spaces are the heartbeats of a quiet connection.
+        self.line.drain(..self.line.len() - self.line.trim_ascii_start().len());
         if self.line.is_empty() {
             return Err(Gap::End);
         }
@@ -206,8 +221,16 @@ impl Lines {
             ("limit", left.map(|left| left.to_string())),
             ("after", after.clone()),
         ];
-        let call = pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
+        let mut call = pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
+        call.headers.push(("accept", "application/x-ndjson"));
+        let last_id = str::from_utf8(&self.last_id).ok().filter(|id| self.is_verified && id.contains('@'));
+        call.headers.extend(last_id.map(|id| ("last-event-id", id)));
         let answer = pipeline.client.http.attempt(&call)?;
+        let id = answer.headers().get("disruptor-last-event-id");
+        self.is_verified = id.is_some();
+        if let Some(id) = id.filter(|_| last_id.is_none()) {
+            self.last_id = id.as_bytes().to_vec();
+        }
         Ok(BufReader::with_capacity(1 << 16, reader(answer)))
     }
 }
@@ -225,6 +248,19 @@ fn sequence_of(line: &[u8]) -> Option<i64> {
     // A line without an end was cut off.
     line.ends_with(b"\n").then_some(())?;
     str::from_utf8(&rest[..end]).ok()?.parse().ok()
+}
+
+/// Writes `SEQUENCE@TIME` of the event on a line. The server begins each line with these two fields.
+fn write_id(line: &[u8], id: &mut Vec<u8>) {
+    id.clear();
+    let mut parts = line.split(|byte| *byte == b'"');
+    if let (Some([b':', sequence @ .., b',']), Some(b"time"), Some(time)) =
+        (parts.nth(2), parts.next(), parts.nth(1))
+    {
+        id.extend_from_slice(sequence);
+        id.push(b'@');
+        id.extend_from_slice(time);
+    }
 }
 
 #[cfg(test)]

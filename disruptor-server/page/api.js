@@ -92,6 +92,9 @@
 
 const TOKEN = "disruptor-token";
 
+/** Where the server's paths begin. A proxy may serve them under a path of its own. */
+const ROOT = new URL("..", import.meta.url);
+
 /** An answer that says no, with the remedy. */
 export class Refused extends Error {
   /**
@@ -103,6 +106,23 @@ export class Refused extends Error {
     super(help ? `${detail}: ${help}` : detail);
     this.status = status;
   }
+}
+
+/**
+ * Returns the error of a response, or of a line with which the server ends one.
+ * @param {number} status
+ * @param {string} text
+ */
+export function refusal(status, text) {
+  /** @type {{status?: number, detail?: string, help?: string}} */
+  let problem = {};
+  try {
+    problem = JSON.parse(text) ?? {};
+  } catch {
+    // A proxy has answered in its own words.
+  }
+  const detail = problem.detail ?? `the response has the status ${status}`;
+  return new Refused(Number(problem.status) || status, detail, problem.help ?? "");
 }
 
 /** Whether this tab has a token. */
@@ -133,23 +153,11 @@ export async function request(path, init = {}) {
   if (token !== null) {
     headers.set("Authorization", `Bearer ${token}`);
   }
-  const response = await fetch(path, { ...init, headers });
+  const response = await fetch(new URL(`.${path}`, ROOT), { ...init, headers });
   if (response.ok) {
     return response;
   }
-  const text = await response.text();
-  /** @type {{detail?: string, help?: string}} */
-  let problem = {};
-  try {
-    problem = JSON.parse(text);
-  } catch {
-    // A proxy has answered in its own words.
-  }
-  const refused = new Refused(
-    response.status,
-    problem.detail ?? `the answer has the status ${response.status}`,
-    problem.help ?? "",
-  );
+  const refused = refusal(response.status, await response.text());
   if (response.status === 401) {
     dispatchEvent(new CustomEvent("token-needed", { detail: hasToken() ? refused.message : "" }));
   }
@@ -248,7 +256,8 @@ export async function* lines(response) {
       parts.push(text);
       continue;
     }
-    yield (parts.join("") + text.slice(0, end)).split("\n");
+    // Spaces before a line are the heartbeats of a quiet connection.
+    yield (parts.join("") + text.slice(0, end)).split("\n").map((line) => line.trimStart());
     parts = [text.slice(end + 1)];
   }
 }

@@ -1,6 +1,6 @@
 // Reads events, and follows new ones.
 
-import { Refused, address, lines, readDetails, request, takeApart } from "./api.js";
+import { Refused, address, lines, readDetails, refusal, request, takeApart } from "./api.js";
 import { find, make, setText } from "./dom.js";
 import { count } from "./figures.js";
 import { fillPublish } from "./publish.js";
@@ -141,6 +141,8 @@ async function follow(pipeline, from, signal) {
   // Somebody who names a place wants to see what comes there, so the page stops when it is full.
   const stops = !from.startsWith("-") && from !== "";
   let next = "";
+  // The last event, by which the server notices that the pipeline was replaced.
+  let lastId = "";
   let news = 0;
   while (!signal.aborted) {
     try {
@@ -152,7 +154,12 @@ async function follow(pipeline, from, signal) {
       if (behind) {
         query.set("after", behind);
       }
+      if (lastId.includes("@")) {
+        query.set("last_event_id", lastId);
+      }
       const response = await request(`${address(pipeline)}/events?${query}`, { signal });
+      lastId = response.headers.get("Disruptor-Last-Event-ID") ?? "";
+      next = lastId ? String(Number.parseInt(lastId, 10) + 1) : next;
       problem = "";
       for await (const batch of lines(response)) {
         for (const line of batch) {
@@ -162,8 +169,12 @@ async function follow(pipeline, from, signal) {
           if (signal.aborted) {
             return;
           }
-          last = Number(/^\{"sequence":(\d+)/.exec(line)?.[1]);
-          next = String(last + 1);
+          const [, sequence, time] = /^\{"sequence":(\d+),"time":"([^"]+)/.exec(line) ?? [];
+          if (!sequence) {
+            throw refusal(500, line);
+          }
+          last = Number(sequence);
+          [next, lastId] = [String(last + 1), `${sequence}@${time}`];
           if (matches(line)) {
             matching += 1;
             coming.push(line);

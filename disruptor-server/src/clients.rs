@@ -3,26 +3,27 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use crate::util::lock;
 
-/// The clients that have a connection.
+/// The clients that have a connection, or whose requests of this second still count.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<HashMap<IpAddr, Weak<Client>>>);
+pub(crate) struct Clients(Mutex<HashMap<IpAddr, Arc<Client>>>);
 
 impl Clients {
     /// Returns what the connections from this address share.
     pub(crate) fn get(&self, address: IpAddr) -> Arc<Client> {
         let mut clients = lock(&self.0);
-        if let Some(client) = clients.get(&address).and_then(Weak::upgrade) {
-            return client;
+        // Sweeping only when the map would grow takes constant time for each new address, on average.
+        if clients.len() == clients.capacity() && !clients.contains_key(&address) {
+            let now = Instant::now();
+            clients.retain(|_, client| Arc::strong_count(client) > 1 || client.has_called_at(now));
+            let kept = clients.len();
+            clients.reserve(kept);
         }
-        clients.retain(|_, client| client.strong_count() > 0);
-        let client = Arc::new(Client::new(address));
-        clients.insert(address, Arc::downgrade(&client));
-        client
+        Arc::clone(clients.entry(address).or_insert_with(|| Arc::new(Client::new(address))))
     }
 }
 
@@ -49,11 +50,20 @@ impl Client {
         }
     }
 
+    fn second_of(&self, now: Instant) -> u32 {
+        now.duration_since(self.since).as_secs() as u32
+    }
+
+    fn has_called_at(&self, now: Instant) -> bool {
+        // Relaxed: as in `may_call`.
+        self.second.load(Ordering::Relaxed) == self.second_of(now)
+    }
+
     /// Counts a request. Returns false if there were too many in this second.
     pub(crate) fn may_call(&self, now: Instant, most: u32) -> bool {
-        let second = now.duration_since(self.since).as_secs() as u32;
+        let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
-        if self.second.swap(second, Ordering::Relaxed) != second {
+        if self.second.fetch_max(second, Ordering::Relaxed) < second {
             self.requests.store(0, Ordering::Relaxed);
         }
         self.requests.fetch_add(1, Ordering::Relaxed) < most
@@ -65,6 +75,17 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn the_count_of_an_address_outlives_its_connections_and_other_addresses() {
+        let clients = Clients::default();
+        let (address, now) = ([127, 0, 0, 1].into(), Instant::now());
+        assert!(clients.get(address).may_call(now, 1));
+        assert!(!clients.get(address).may_call(now, 1));
+        let connected = clients.get(address);
+        (2..100).for_each(|host| drop(clients.get([127, 0, 0, host].into())));
+        assert!(Arc::ptr_eq(&connected, &clients.get(address)));
+    }
 
     #[test]
     fn a_client_may_call_so_often_in_each_second() {

@@ -33,12 +33,17 @@ impl Writer {
         Self { frame, is_bare, time: SystemTime::UNIX_EPOCH, time_text: time_text(SystemTime::UNIX_EPOCH) }
     }
 
+    pub(crate) fn frame(&self) -> Frame {
+        self.frame
+    }
+
     pub(crate) fn write(&mut self, event: &Event<'_>, into: &mut BytesMut) {
         let mut digits = itoa::Buffer::new();
         let sequence = digits.format(event.sequence).as_bytes();
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", sequence, b"\ndata: "]);
         }
+        let begin = into.len();
         if self.is_bare {
             write_data(event, into);
         } else {
@@ -56,7 +61,13 @@ impl Writer {
         }
         match self.frame {
             Frame::Lines => into.extend_from_slice(b"\n"),
-            Frame::ServerSent => into.extend_from_slice(b"\n\n"),
+            Frame::ServerSent => {
+                // Here a carriage return ends a line. In JSON it can only be white space.
+                if memchr::memchr(b'\r', &into[begin..]).is_some() {
+                    into[begin..].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b' ');
+                }
+                into.extend_from_slice(b"\n\n");
+            }
             Frame::Nothing => {}
         }
     }
@@ -116,4 +127,18 @@ fn write_other_data(data: &[u8], into: &mut BytesMut) {
 
 fn write_text(text: &str, into: &mut BytesMut) {
     into.extend_from_slice(&serde_json::to_vec(text).unwrap_or_else(|_| b"null".to_vec()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_carriage_return_ends_no_line_of_a_server_sent_event() {
+        // An envelope that marks its payload as JSON, and has no other field.
+        let stored = [&[1, 128][..], &[0; 8], b"[1,\r2]"].concat();
+        let mut written = BytesMut::new();
+        Writer::new(Frame::ServerSent, true).write(&Event::decode(5, &stored).expect("whole"), &mut written);
+        assert_eq!(written, "id: 5\ndata: [1, 2]\n\n");
+    }
 }

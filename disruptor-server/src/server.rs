@@ -121,7 +121,7 @@ impl Server {
             return Err(Error::Open { address });
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
-        let traces = builder.traces.as_deref().map(Traces::start).transpose()?;
+        let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
         let pipelines = Pipelines::open(&builder.data, kinds)
             .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
         let pipelines = Arc::new(pipelines);

@@ -1,16 +1,20 @@
 //! Sends spans to a collector for OpenTelemetry: one for each request, each event that a stage handles, and
 //! each message that an agent of this process handles.
 
+use std::num::NonZeroU32;
+use std::path::Path;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use bytes::Bytes;
+use http_body_util::BodyExt;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_http::{HeaderExtractor, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::resource::{EnvResourceDetector, ResourceDetector};
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Span;
 use tracing::field::Empty;
@@ -19,45 +23,80 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::Error;
-use crate::outgoing::http_config;
+use crate::outgoing::{http_config, read_certificates};
+use crate::util::log;
 
-/// How long the collector may take for an answer. Spans that it doesn't take are lost, and nothing waits.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the collector may take for a response. Spans that it doesn't take are lost, and nothing waits.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns an environment variable. For OpenTelemetry, an empty one isn't set.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+/// Returns a setting of the exporter: that for traces, or else that for all signals.
+fn exporter_variable(name: &str) -> Option<String> {
+    variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
+        .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
+}
 
 /// Sends spans until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Traces(SdkTracerProvider);
 
 impl Traces {
-    /// Starts to collect spans from the whole process.
-    pub(crate) fn start(collector: &str) -> Result<Self, Error> {
+    /// Starts to collect spans from the whole process, unless the environment switches that off. The SDK reads
+    /// the variables for headers, compression, sampling, batching and the resource by itself.
+    pub(crate) fn start(collector: &str) -> Result<Option<Self>, Error> {
+        let is = |name, wanted| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted));
+        if is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
+            return Ok(None);
+        }
         let failed = |error: &dyn std::fmt::Display| Error::Traces {
             collector: collector.to_owned(),
             reason: error.to_string(),
         };
+        if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
+            log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
+        }
+        // The variable for traces is a whole URL. It gives way only to a collector that was named otherwise.
+        let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+            .filter(|url| url == collector || is("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
+            .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
+        let millis = exporter_variable("TIMEOUT").and_then(|millis| millis.parse::<NonZeroU32>().ok());
+        let timeout = millis.map_or(DEFAULT_TIMEOUT, |millis| Duration::from_millis(millis.get().into()));
+        let read = |path: String| {
+            read_certificates(Path::new(&path))
+                .map_err(|error| failed(&format_args!("cannot use the certificates in {path}: {error}")))
+        };
+        let certificates = exporter_variable("CERTIFICATE").map(read).transpose()?.unwrap_or_default();
         let exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
-            .with_http_client(Client(http_config(&[], TIMEOUT).build().into()))
-            .with_timeout(TIMEOUT)
-            .with_endpoint(format!("{}/v1/traces", collector.trim_end_matches('/')))
+            .with_http_client(Client(http_config(&certificates, timeout).build().into()))
+            .with_timeout(timeout)
+            .with_endpoint(endpoint)
             .build()
             .map_err(|error| failed(&error))?;
-        let resource = Resource::builder().with_service_name("disruptor").build();
+        let attributes = EnvResourceDetector::new().detect();
+        let name = variable("OTEL_SERVICE_NAME")
+            .or_else(|| attributes.get(&"service.name".into()).map(|name| name.to_string()));
+        let resource =
+            Resource::builder().with_service_name(name.unwrap_or_else(|| "disruptor".to_owned())).build();
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("disruptor"));
         let subscriber =
             tracing_subscriber::registry().with(tracing_subscriber::filter::LevelFilter::INFO).with(spans);
         subscriber.try_init().map_err(|error| failed(&error))?;
-        Ok(Self(provider))
+        Ok(Some(Self(provider)))
     }
 }
 
 impl Drop for Traces {
     fn drop(&mut self) {
         // The last spans are lost if the collector doesn't answer.
-        let _ = self.0.shutdown_with_timeout(TIMEOUT);
+        let _ = self.0.shutdown_with_timeout(DEFAULT_TIMEOUT);
     }
 }
 
@@ -68,6 +107,8 @@ pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
         method = request.method().as_str(),
         path = request.uri().path(),
         status = Empty,
+        otel.kind = "server",
+        otel.status_code = Empty,
     );
     if !span.is_disabled() && request.headers().contains_key("traceparent") {
         // An error means that nobody collects spans.
@@ -76,10 +117,25 @@ pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
     span
 }
 
-/// Ends the span of a request with its response.
+/// Ends the span of a request with the last byte of its response.
 pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
+    if span.is_disabled() {
+        return response;
+    }
     span.record("status", response.status().as_u16());
-    response
+    if response.status().is_server_error() {
+        span.record("otel.status_code", "error");
+    }
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    // The body owns the span, which ends when it is dropped.
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _open = &span;
+            frame
+        }))
+    })
 }
 
 /// The same HTTP client as that of webhooks, on the exporter's own thread.

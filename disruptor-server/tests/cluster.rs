@@ -130,6 +130,9 @@ fn pipelines_have_copies_that_take_over() {
         wait(b, |cluster| cluster["pipelines"][0]["leader"] == "b");
         let again = call(b, events, &key, r#"{"amount": 50}"#).expect(200).json();
         assert_eq!((&again["sequence"], &again["duplicate"]), (&1.into(), &true.into()));
+        for other in [r#"{"amount": 51}"#, r#"[{"amount": 50}, {"amount": 50}]"#] {
+            call(b, events, &key, other).expect(422);
+        }
         let read = call(b, "GET /api/v1/disruptor/orders/events?from=0", &[], "").expect(200);
         let amounts: Vec<_> = read.lines().iter().map(|event| event["data"]["amount"].clone()).collect();
         assert_eq!(amounts, [5, 50]);
@@ -137,7 +140,21 @@ fn pipelines_have_copies_that_take_over() {
         // The first comes back with its copy, and loses it when the pipeline is deleted elsewhere.
         let (first, _) = start(&nats, scratch.path(), "a", Some(gossip));
         wait(first.address(), |cluster| cluster["pipelines"][0]["leader"] == "b");
+        let follow = "GET /api/v1/disruptor/orders/events?follow=true";
+        let last = format!("Last-Event-ID: 1@{}", read.lines()[1]["time"].as_str().expect("a time"));
+        let resume = |last: &str| {
+            let mut patience = Patience::default();
+            loop {
+                match begin(first.address(), follow, &[last], b"") {
+                    answer if answer.status == 503 => patience.check("the replica isn't open"),
+                    answer => return answer,
+                }
+            }
+        };
+        assert_eq!(resume("Last-Event-ID: 2").status, 410, "the leader has no such event");
+        let follower = resume(&last);
         call(b, "DELETE /api/v1/disruptor/orders", &[], "").expect(204);
+        assert_eq!(follower.end().expect(200).json()["code"], "pipeline_replaced");
         wait(first.address(), |cluster| cluster["pipelines"].as_array().is_some_and(Vec::is_empty));
         let mut patience = Patience::default();
         while scratch.path().join("a/orders").exists() {
@@ -450,6 +467,14 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
             let answer = answer.expect(200).json();
             assert_eq!(answer["audit"]["sequence"], 1);
             assert_eq!(["audit", "orders"].map(|name| answer[name]["duplicate"] == true), [is_repeated; 2]);
+        }
+        for node in [A, B] {
+            for other in [json!({"audit": [1], "total": [7]}), json!({"orders": [9], "total": [7]})] {
+                assert_eq!(
+                    batch(node, "Idempotency-Key: one", other).expect(422).json()["stored"],
+                    Value::Null
+                );
+            }
         }
         batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
         assert_eq!(pair.data(B, "audit", 2), [1, 2]);

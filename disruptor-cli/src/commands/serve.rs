@@ -77,7 +77,9 @@ impl Serve {
         if self.log_requests {
             builder = builder.log_requests();
         }
-        if let Some(collector) = self.traces {
+        let is_set = |url: &String| !url.trim().is_empty();
+        let for_traces = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
+        if let Some(collector) = self.traces.filter(is_set).or_else(for_traces) {
             builder = builder.traces(collector);
         }
         let server = builder.start()?;

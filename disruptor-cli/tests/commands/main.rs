@@ -6,6 +6,7 @@ mod common;
 mod accounting;
 mod api;
 mod check;
+mod ids;
 mod local;
 mod manage;
 mod program;

@@ -114,14 +114,23 @@ impl Ids {
         let entry = self.keys.get(key.key).filter(|entry| entry.origin != Origin::PlainInBatch);
         // Earlier releases stored each part under a key of its own.
         let is_marked = entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == (0, 0));
-        let plain_part = key.part.filter(|_| !is_marked).and_then(|part| {
+        let find_part = |part: u32| {
             self.keys.get(format!("{}-{part}", key.key).as_str()).filter(|it| it.origin == Origin::Plain)
-        });
+        };
+        let plain_part = key.part.filter(|_| !is_marked).and_then(find_part);
+        if let Some(entry) = entry.filter(|_| digests.is_empty() && key.position() == (0, 0)) {
+            return Err(PublishError::KeyReused { sequence: entry.first().sequence });
+        }
         let mut last = None;
         for (index, digest) in digests.iter().enumerate() {
             let event = key.of_event(index, digests.len());
             let known = plain_part.and_then(|part| part.at((0, event.first)));
             let Some(known) = known.or_else(|| entry?.at(event.position())) else {
+                // If such a part has a successor, it is complete, and this request was divided differently.
+                if let Some(next) = plain_part.and(key.part).and_then(|part| find_part(part.checked_add(1)?))
+                {
+                    return Err(PublishError::KeyReused { sequence: next.first().sequence });
+                }
                 entry.map_or(Ok(()), |entry| entry.check_new(event.position()))?;
                 return Ok((index, last));
             };
@@ -136,7 +145,8 @@ impl Ids {
 
     /// Records what follows an event that was stored before that was known.
     pub(crate) fn set_next(&mut self, event: IdempotencyKey<'_>) {
-        if let Some(last) = self.keys.get_mut(event.key).and_then(|entry| entry.events.back_mut())
+        let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
+        if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
             && (last.position, last.next) == (event.position(), Next::Unknown)
         {
             last.next = event.next;
@@ -316,6 +326,7 @@ mod tests {
         assert_eq!(compare(KEY("b/1"), &["b/1"]), Ok((1, Some(3))));
         assert_eq!(compare(KEY("b/1"), &["other"]), reused(3));
         assert_eq!(compare(KEY("c").part(0).followed_by(Next::Part), &["c-0", "c-0/1"]), Ok((2, Some(5))));
+        assert_eq!(compare(KEY("c").part(0), &["c-0", "c-0/1", "c-1"]), reused(6));
         assert_eq!(compare(KEY("c").part(1), &["c-1", "rest"]), Ok((1, Some(6))));
     }
 }

@@ -241,6 +241,7 @@ impl Cluster {
         self.nats.put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         if self.record(name).is_some_and(|own| own.listing.id == id) {
+            self.pipelines.get(name).inspect(|hosted| hosted.deletion.begin());
             self.halt(name, Duration::ZERO)?;
             self.pipelines.remove(name)?;
             self.forget(name);

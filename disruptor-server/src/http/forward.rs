@@ -17,6 +17,7 @@ use futures_util::StreamExt;
 use http_body_util::BodyExt;
 
 use super::Shared;
+use super::headers::{ACCEL_BUFFERING, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID};
 use super::problem::Failure;
 use crate::app::App;
 use crate::cluster::Cluster;
@@ -25,18 +26,22 @@ use crate::cluster::Cluster;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-for");
 
 /// The headers that the leader gets. `Origin` and `Host` are about this server, which has checked them.
-const REQUEST_HEADERS: [HeaderName; 7] = [
+const REQUEST_HEADERS: [HeaderName; 10] = [
     ACCEPT,
     AUTHORIZATION,
     CONTENT_ENCODING,
     CONTENT_TYPE,
-    HeaderName::from_static("idempotency-key"),
+    DRY_RUN,
+    IDEMPOTENCY_KEY,
+    IDEMPOTENCY_PART,
+    LAST_EVENT_ID,
     HeaderName::from_static("traceparent"),
     HeaderName::from_static("tracestate"),
 ];
 
 /// The headers that the client gets. The others are about the connection to the leader.
-const RESPONSE_HEADERS: [HeaderName; 4] = [ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
+const RESPONSE_HEADERS: [HeaderName; 5] =
+    [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
 
 /// How often a request that waits looks whether its server still leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,6 +66,7 @@ pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
 }
 
 /// Another server, which leads a pipeline.
+#[derive(Clone)]
 pub(super) struct Leader {
     cluster: Arc<Cluster>,
     pipeline: String,

@@ -1,8 +1,9 @@
 //! Decides whether a request may go on.
 
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::header::{AUTHORIZATION, AsHeaderName, HOST, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use axum::http::{HeaderMap, Method, Request, StatusCode};
 
 use super::page;
@@ -29,13 +30,20 @@ pub(super) fn check<B>(
             .help(help)
             .retry(Duration::from_secs(1)));
     }
-    check_origin(&settings, request.headers())?;
-    let role = needed_role(request.method(), request.uri().path());
-    match role {
-        None => Ok(None),
-        Some(_) if settings.tokens.is_empty() => Ok(None),
-        Some(role) => check_token(&settings, role, request.headers()).map(Some),
+    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
+    // The dashboard's files have no data. If it loads, it can show why its requests are refused.
+    if !page::has(path) {
+        check_origin(&settings, headers)?;
     }
+    let role = needed_role(method, path).filter(|_| !settings.tokens.is_empty());
+    let holder = role.map(|role| check_token(&settings, role, headers)).transpose()?;
+    if !method.is_safe()
+        && let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name))
+    {
+        let detail = format!("the request has the header `{name}`, and preconditions aren't supported");
+        return Err(Failure::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"));
+    }
+    Ok(holder)
 }
 
 /// Returns the role that a request needs, if any.
@@ -54,7 +62,8 @@ fn needed_role(method: &Method, path: &str) -> Option<Role> {
 fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<String, Failure> {
     let refused = |status, detail: String| Failure::new(status, detail);
     let sent = headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default();
-    let Some(("Bearer" | "bearer", secret)) = sent.split_once(' ') else {
+    let Some((_, secret)) = sent.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+    else {
         let failure = refused(StatusCode::UNAUTHORIZED, "the request has no token".to_owned());
         return Err(failure.help("send the header `Authorization: Bearer TOKEN`"));
     };
@@ -71,35 +80,49 @@ fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<S
     Ok(token.name.clone())
 }
 
-/// Whether a request comes from a page that may call the server.
-pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    text(ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), origin, text(HOST).unwrap_or_default()))
+/// Returns a header as text. Other bytes become a text that matches no name.
+fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
+    headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
-fn is_allowed(settings: &Settings, origin: &str, host: &str) -> bool {
-    let is_own = origin.split_once("://").is_some_and(|(_, site)| site == host);
+/// Returns the host and the port of an origin.
+fn site(origin: &str) -> Option<&str> {
+    origin.split_once("://").map(|(_, site)| site)
+}
+
+/// Whether a request comes from a page that may call the server.
+pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
+    text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
+}
+
+fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
+    let is_own = site(origin).is_some_and(|site| {
+        // A proxy replaces `Host`, so the browser must say that the page is the server's own. Without tokens,
+        // that is also true of a foreign page whose name was pointed at the proxy.
+        let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
+            && (!settings.tokens.is_empty() || is_local(site));
+        is_proxied || text(headers, HOST).is_some_and(|host| host == site)
+    });
     is_own || settings.origins.iter().any(|allowed| allowed == origin)
 }
 
 /// Refuses pages of other sites that call the server through the browser of somebody who can reach it.
 fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure> {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let host = text(HOST).unwrap_or_default();
-    if let Some(origin) = text(ORIGIN).filter(|origin| !is_allowed(settings, origin, host)) {
+    if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
         let detail = format!("pages of {} may not call this server", origin.escape_debug());
         let help = "add the origin to `server.origins` in the configuration";
         return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
     }
     // Without tokens, a page could reach the server under a name of its own that leads to this machine.
-    if settings.tokens.is_empty() && !is_local(host) {
+    let host = text(headers, HOST).unwrap_or_default();
+    let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
+    if settings.tokens.is_empty() && !is_local(&host) && !is_listed() {
         let detail = format!(
             "the server has no tokens, so it answers to its local address only, not to {}",
             host.escape_debug()
         );
-        return Err(
-            Failure::new(StatusCode::MISDIRECTED_REQUEST, detail).help("call it as localhost or 127.0.0.1")
-        );
+        return Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, detail)
+            .help("call it as localhost or 127.0.0.1, or add the proxy's origin to `server.origins`"));
     }
     Ok(())
 }

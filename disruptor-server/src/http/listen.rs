@@ -11,8 +11,9 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::http::{Method, Request};
+use disruptor_api::Code;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -25,8 +26,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::answer::answer;
+use super::connection::{Connection, Input};
 use super::forward::Caller;
+use super::problem::Failure;
 use super::{Shared, cors, guard, quick};
+use crate::clients::Client;
 use crate::tls::Acceptor;
 
 /// The longest time for the handshake of TLS.
@@ -65,10 +69,15 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
 /// Says that there are too many connections, if the client's system takes that at once.
 fn refuse(mut stream: TcpStream) {
     tokio::spawn(async move {
-        let answer = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
-            Content-Type: application/problem+json\r\nContent-Length: 63\r\n\r\n\
-            {\"status\":503,\"detail\":\"the server has too many connections\"}\n\n";
-        let _ = tokio::time::timeout(Duration::from_secs(1), stream.write_all(answer)).await;
+        let body = Failure::later("the server has too many connections").code(Code::RateLimited).to_line();
+        // The request isn't read, so its origin isn't known. Any page may learn this much.
+        let response = format!(
+            "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
+             Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let _ = tokio::time::timeout(Duration::from_secs(1), stream.write_all(response.as_bytes())).await;
     });
 }
 
@@ -102,20 +111,40 @@ where
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
 
     let Some(begun) = quick::serve(&mut stream, &app, &client).await else { return };
+    let (connection, ended) = Connection::new();
+    serve_with_hyper(begun, stream, &app, &client, router, connection).await;
+    // A WebSocket is still open. It ends by itself when the server stops.
+    let _ = ended.await;
+}
+
+/// Answers the requests of a connection from which the fast path has read `begun`.
+async fn serve_with_hyper<S>(
+    begun: Bytes,
+    stream: S,
+    app: &Shared,
+    client: &Client,
+    router: Router,
+    connection: Connection,
+) where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let (rest, writer) = tokio::io::split(stream);
-    let stream = tokio::io::join(Cursor::new(begun).chain(rest), writer);
+    let input = Input::new(Cursor::new(begun).chain(rest));
+    let stream = tokio::io::join(input.clone(), writer);
     let service = TowerToHyperService::new(router);
     let reads = AtomicBool::new(false);
     let route = |mut request: Request<Body>| {
         request.extensions_mut().insert(Caller(client.address));
+        request.extensions_mut().insert(connection.clone());
         service.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
-    let respond = |request| answer(&app, &client, request, Instant::now(), route);
+    let respond = |request| answer(app, client, request, Instant::now(), route);
     let answer = service_fn(|request: Request<Incoming>| {
         // Relaxed: only this connection's task uses it.
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
+        connection.begin_request();
         let request = request.map(Body::new);
-        let response = if guard::has_allowed_origin(&app, request.headers()) {
+        let response = if guard::has_allowed_origin(app, request.headers()) {
             // Boxed, so that the state of all other requests stays small.
             Box::pin(cors::serve(request, respond)).left_future()
         } else {
@@ -124,11 +153,11 @@ where
         response.map(Ok::<_, Infallible>)
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
+    http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
+    let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
     let has_ended = poll_fn(|context| {
         // A broken connection needs no report: the client knows, and nobody else asks.
-        if connection.as_mut().poll(context).is_ready() {
+        if served.as_mut().poll(context).is_ready() || connection.is_abandoned(&input, context) {
             Poll::Ready(true)
         } else if app.is_stopping() {
             Poll::Ready(false)
@@ -137,12 +166,12 @@ where
         }
     });
     if !has_ended.await {
-        connection.as_mut().graceful_shutdown();
+        served.as_mut().graceful_shutdown();
         if reads.load(Ordering::Relaxed) {
             // A reader that doesn't take what it gets would hold up the stop. It can go on later by sequence.
-            let _ = tokio::time::timeout(LAST_READ, connection).await;
+            let _ = tokio::time::timeout(LAST_READ, served).await;
         } else {
-            let _ = connection.await;
+            let _ = served.await;
         }
     }
 }

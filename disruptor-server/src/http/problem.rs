@@ -64,6 +64,10 @@ impl Failure {
         failure
     }
 
+    pub(crate) fn has_code(&self, code: Code) -> bool {
+        self.0.code == code
+    }
+
     pub(crate) fn help(mut self, help: impl Into<String>) -> Self {
         self.0.help = Some(help.into());
         self
@@ -79,12 +83,7 @@ impl Failure {
         self
     }
 
-    pub(crate) fn stored(mut self, events: u64) -> Self {
-        self.0.stored = Some(events);
-        self
-    }
-
-    /// Adds events that the same request has stored in other pipelines.
+    /// Adds events that the request has stored before it failed.
     pub(crate) fn stored_before(mut self, events: u64) -> Self {
         if events > 0 {
             *self.0.stored.get_or_insert(0) += events;
@@ -127,6 +126,16 @@ impl From<disruptor_decode::Error> for Failure {
     }
 }
 
+impl From<Refusal> for Failure {
+    /// Takes the refusal of another server. Earlier releases send no code.
+    fn from(mut refusal: Refusal) -> Self {
+        if refusal.code == Code::Unknown {
+            refusal.code = Code::of_status(refusal.status);
+        }
+        Self(Box::new(refusal))
+    }
+}
+
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
         match error {
@@ -144,6 +153,22 @@ impl From<PublishError> for Failure {
                 format!("an event has {bytes} bytes, and the pipeline takes at most {most}"),
             )
             .help("store large data elsewhere, and publish its address"),
+            PublishError::KeyReused { sequence } => Self::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                format!("the Idempotency-Key was used for other events: they differ at or after event {sequence}"),
+            )
+            .code(Code::IdempotencyKeyReused)
+            .help("repeat the first request exactly, or give these events a new key"),
+            PublishError::KeyExpired { last, is_complete } => Self::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                format!("the Idempotency-Key was used up to event {last}, and its first events are too old to compare"),
+            )
+            .code(Code::IdempotencyKeyExpired)
+            .help(if is_complete {
+                "all its events are stored; if these are others, give them a new key".to_owned()
+            } else {
+                format!("read event {last}, and publish what follows it with a new key")
+            }),
             error => Self::bad_request(error.to_string()),
         }
     }

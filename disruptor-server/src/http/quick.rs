@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Shared;
 use super::answer::answer;
+use super::headers::accepts;
 use super::publish::{self, PublishQuery};
 use crate::app::App;
 use crate::clients::Client;
@@ -113,7 +114,8 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
         return Err(Unusual);
     }
     let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;
-    if begin + length > MAX_REQUEST_BYTES {
+    // Acknowledgements of lines are streamed.
+    if begin.saturating_add(length) > MAX_REQUEST_BYTES || accepts(&headers, "ndjson") {
         return Err(Unusual);
     }
     if read.len() < begin + length {
@@ -230,6 +232,8 @@ mod tests {
             format!("{HEAD}{length}{length}\r\n{{}}"),
             format!("{HEAD}Content-Length: +2\r\n\r\n{{}}"),
             format!("{HEAD}Content-Length: 99999\r\n\r\n{{}}"),
+            format!("{HEAD}Content-Length: {}\r\n\r\n{{}}", u64::MAX),
+            format!("{HEAD}{length}Origin: http://localhost\r\n\r\n{{}}"),
             format!("{HEAD}{length}Connection: close\r\n\r\n{{}}"),
             format!("{HEAD}{length}Expect: 100-continue\r\n\r\n{{}}"),
             format!("{HEAD}{length}Transfer-Encoding: chunked\r\n\r\n{{}}"),

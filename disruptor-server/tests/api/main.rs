@@ -4,8 +4,12 @@
 mod client;
 
 mod agents;
+mod browsers;
 mod codes;
+mod followers;
 mod http;
+mod idempotency;
 mod observe;
 mod page;
+mod paths;
 mod runtime;

@@ -18,7 +18,7 @@ fn the_address_of_the_server_answers_with_the_dashboard_and_strict_headers() {
     let style = get(server.address(), "/page/style.css").expect(200);
     assert_eq!(style.header("content-type"), Some("text/css; charset=utf-8"));
     let mut scripts = vec!["main.js".to_owned()];
-    assert!(page.text().contains("\"/page/main.js\"") && page.text().contains("\"/page/style.css\""));
+    assert!(page.text().contains("\"./page/main.js\"") && page.text().contains("\"./page/style.css\""));
     for next in 0.. {
         let Some(name) = scripts.get(next) else { break };
         let script = get(server.address(), &format!("/page/{name}")).expect(200);

@@ -8,7 +8,7 @@ import { createRequire } from "node:module";
 import { after, before, describe, it } from "node:test";
 import puppeteer from "puppeteer-core";
 
-import { Nats, Server, Target, freePort, history } from "./server.mjs";
+import { Nats, Server, Target, freePort, history, startProxy } from "./server.mjs";
 import { Tab } from "./tab.mjs";
 
 /** @import { Browser } from "puppeteer-core" */
@@ -62,6 +62,23 @@ async function withTarget(test) {
 }
 
 describe("dashboard", { concurrency: 4 }, () => {
+  it("behind a proxy with a path: events are published and followed until the pipeline is deleted", () =>
+    withServer({ pipelines: [{ name: "orders" }] }, async (tab, server) => {
+      const proxy = await startProxy(server.url);
+      try {
+        await tab.page.goto(`${proxy.url}/#/pipelines/orders`);
+        await tab.see("#events-status", "No event yet");
+        await tab.fill("#publish-data", '{"price": 19.90}');
+        await tab.click("#publish button");
+        await tab.see("#events", "19.90");
+        await fetch(`${server.url}/api/v1/disruptor/orders`, { method: "DELETE" });
+        await server.call("/api/v1/disruptor", '{"name": "orders"}');
+        await tab.see("#events-status", "the pipeline was deleted");
+      } finally {
+        proxy.stop();
+      }
+    }));
+
   it("an empty server: the first pipeline is created and gets an event by hand", () =>
     withServer({}, async (tab, server) => {
       await tab.see("main", "There is no pipeline yet");

@@ -2,7 +2,7 @@
 
 import { spawn } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
-import { createServer } from "node:http";
+import { createServer, request } from "node:http";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -10,9 +10,9 @@ import { createInterface } from "node:readline";
 /** The target of `http` stages. It answers with this status, or not at all while that is 0. */
 export class Target {
   status = 200;
-  #server = createServer((request, response) => {
-    request.resume();
-    request.on("end", () => {
+  #server = createServer((incoming, response) => {
+    incoming.resume();
+    incoming.on("end", () => {
       if (this.status > 0) {
         response.writeHead(this.status).end(this.text);
       }
@@ -31,6 +31,29 @@ export class Target {
     this.#server.closeAllConnections();
     this.#server.close();
   }
+}
+
+/**
+ * Starts a proxy that serves a server under `/events`, and replaces `Host` as nginx does.
+ * @param {string} url
+ */
+export async function startProxy(url) {
+  const proxy = createServer((incoming, response) => {
+    const path = /^\/events(\/.*)/.exec(incoming.url ?? "")?.[1];
+    if (!path) {
+      response.writeHead(404).end();
+      return;
+    }
+    const options = { method: incoming.method, headers: { ...incoming.headers, host: new URL(url).host } };
+    const outgoing = request(url + path, options, (answer) => {
+      response.writeHead(answer.statusCode ?? 502, answer.headers).flushHeaders();
+      answer.pipe(response);
+    });
+    incoming.pipe(outgoing.on("error", () => response.destroy()));
+  });
+  await new Promise((resolve) => proxy.listen(0, "127.0.0.1", () => resolve(undefined)));
+  const { port } = /** @type {import("node:net").AddressInfo} */ (proxy.address());
+  return { url: `http://127.0.0.1:${port}/events`, stop: () => proxy.close().closeAllConnections() };
 }
 
 /** A server on a free port. */

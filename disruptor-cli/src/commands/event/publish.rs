@@ -18,8 +18,8 @@ use crate::output::{Format, show};
 
 const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"];
 
-/// The most events in a request: an `Idempotency-Key` covers no more.
-const MOST_EVENTS: usize = 10_000;
+/// The number of events that a request with an idempotency key can have.
+const MAX_REQUEST_EVENTS: usize = 10_000;
 
 /// The time for which a server may be away while lines are published.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -97,7 +97,7 @@ struct Envelope {
 }
 
 impl Envelope {
-    fn message<'a>(&self, pipeline: &'a Pipeline, id: Option<String>) -> Message<'a> {
+    fn message<'a>(&self, pipeline: &'a Pipeline) -> Message<'a> {
         let mut message = pipeline.message();
         type Set<'a> = fn(Message<'a>, String) -> Message<'a>;
         let fields: [(&Option<String>, Set<'a>); 5] = [
@@ -105,7 +105,7 @@ impl Envelope {
             (&self.kind, Message::kind),
             (&self.correlation, Message::correlation),
             (&self.causation, Message::causation),
-            (&id, Message::id),
+            (&self.id, Message::id),
         ];
         for (text, set) in fields {
             if let Some(text) = text {
@@ -140,12 +140,13 @@ impl Publish {
         let pipeline = client::connect(shared)?.pipeline(&self.pipeline);
         let mut published = vec![];
         for (number, data) in self.data.iter().enumerate() {
-            let id = self.envelope.id.as_ref();
-            let id = id.map(|id| if number == 0 { id.clone() } else { format!("{id}-{number}") });
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
                 || serde_json::from_str::<serde::de::IgnoredAny>(data).is_ok();
             let media = if is_json { "application/json" } else { "text/plain" };
-            let mut message = self.envelope.message(&pipeline, id);
+            let mut message = self.envelope.message(&pipeline);
+            if self.data.len() > 1 {
+                message = message.part(number as u32, Some(number + 1 == self.data.len()));
+            }
             if let Some(stage) = &self.until {
                 let limit = Duration::try_from_secs_f64(self.timeout);
                 message =
@@ -165,11 +166,10 @@ impl Publish {
         // A wrong name or address ends this at once, and later the server may be restarted.
         client::connect(shared)?.pipeline(&self.pipeline).get()?;
         let pipeline = client::connect_patiently(shared, PATIENCE)?.pipeline(&self.pipeline);
-        let id = &self.envelope.id;
         if self.whole {
             let mut whole = Vec::new();
             input.read_to_end(&mut whole).map_err(unreadable)?;
-            let message = self.envelope.message(&pipeline, id.clone());
+            let message = self.envelope.message(&pipeline);
             return print(shared.output, &message.publish_bytes("application/octet-stream", &whole)?);
         }
         self.publish_lines(
@@ -182,10 +182,15 @@ impl Publish {
     fn publish_lines(&self, format: Format, pipeline: &Pipeline, mut source: Source) -> Result<(), Failure> {
         let id = &self.envelope.id;
         let (mut total, mut last, mut requests) = (0, Value::Null, 0);
+        let mut is_duplicate = true;
         let (mut shown, mut is_shown) = (Instant::now(), false);
         loop {
             // With an id, the same input must always be divided in the same way.
-            let lines = if id.is_some() { source.take_all(MOST_EVENTS) } else { source.take(MOST_EVENTS) };
+            let lines = if id.is_some() {
+                source.take_all(MAX_REQUEST_EVENTS)
+            } else {
+                source.take(MAX_REQUEST_EVENTS)
+            };
             let lines = lines.map_err(|mut failure| {
                 failure.stored += total;
                 failure
@@ -193,7 +198,10 @@ impl Publish {
             if lines.is_empty() {
                 break;
             }
-            let message = self.envelope.message(pipeline, id.as_ref().map(|id| format!("{id}-{requests}")));
+            let mut message = self.envelope.message(pipeline);
+            if id.is_some() {
+                message = message.part(requests, source.has_ended());
+            }
             let published = message.publish_lines(&lines).map_err(|error| {
                 let may_be_stored =
                     id.is_none() && matches!(error, Error::Unreachable { was_sent: true, .. });
@@ -208,6 +216,7 @@ impl Publish {
             })?;
             total += published.events;
             last = published.sequence.into();
+            is_duplicate &= published.duplicate;
             requests += 1;
             if shown.elapsed() > Duration::from_secs(1) && io::stderr().is_terminal() {
                 anstream::eprint!("\r{total} events");
@@ -217,7 +226,11 @@ impl Publish {
         if is_shown {
             anstream::eprint!("\r\x1b[K");
         }
-        show(format, &json!({"sequence": last, "events": total}), FIELDS)
+        let mut result = json!({"sequence": last, "events": total});
+        if is_duplicate && total > 0 {
+            result["duplicate"] = true.into();
+        }
+        show(format, &result, FIELDS)
     }
 }
 

@@ -96,6 +96,12 @@ impl Source {
         self.collect(max_events, true)
     }
 
+    /// Waits for what comes next, and returns whether that is the end, or `None` if it is an error.
+    pub(super) fn has_ended(&mut self) -> Option<bool> {
+        self.ready = self.ready.take().or_else(|| self.batches.recv().ok());
+        self.ready.as_ref().map_or(Some(true), |next| next.is_ok().then_some(false))
+    }
+
     fn collect(&mut self, mut wanted: usize, waits: bool) -> Result<Vec<u8>, Failure> {
         let mut lines = Vec::new();
         while wanted > 0 && (waits || lines.len() < MAX_REQUEST_BYTES) {

@@ -1,45 +1,37 @@
 //! Publishing.
 
 mod batch;
+mod envelope;
 mod several;
 mod stream;
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::State;
-use axum::http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
-use disruptor_decode::{CsvOptions, Events, Format, Options, Part, Syntax};
+use disruptor_decode::{CsvOptions, Events, Format, Options, Syntax};
 use disruptor_engine::{Outcome, Receipt};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::headers::{DRY_RUN, accepts};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find};
 use crate::app::App;
-use crate::inlet::messages;
 use crate::pipeline::Turn;
-use crate::pipelines::Hosted;
+use crate::pipelines::{Claim, Hosted};
 use crate::settings::Limits;
+use envelope::{Envelope, Sent};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
 pub(super) use several::{__path_publish_to_several, publish_to_several};
 
-/// The number of events that an `Idempotency-Key` covers. The stream knows the ids of ten times as many.
-const MOST_WITH_KEY: u64 = 10_000;
-
-/// The beginnings of ids that the server itself gives: to timers, dead letters that are sent again, events
-/// from other pipelines and those of inputs.
-const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
-
-/// The most characters of a key and of the other fields of an event.
-const LONGEST_FIELD: usize = 1000;
-
 /// The longest time for which a request waits for a stage.
-const LONGEST_WAIT: f64 = 300.0;
+const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// What a request says about all its events.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -104,7 +96,8 @@ impl PublishQuery {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct PublishHeaders {
-    /// Makes a repeated request safe: its events are published only once.
+    /// Makes a repeated request safe: its events are published only once. A request with the same key and
+    /// other events gets 422.
     #[param(
         rename = "Idempotency-Key",
         required = false,
@@ -114,127 +107,60 @@ struct PublishHeaders {
         pattern = "^[!-~]+$"
     )]
     idempotency_key: Option<String>,
+    /// For several requests under one key: whether `more` follow, this is the `last`, or that is `unknown`.
+    /// Their keys are `KEY-0`, `KEY-1` and so on.
+    #[param(rename = "Idempotency-Part", required = false, value_type = String, pattern = "^(more|last|unknown)$")]
+    idempotency_part: Option<String>,
 }
 
-/// The longest time that a request waits until its events have copies on other servers.
-const LONGEST_COMMIT: Duration = Duration::from_secs(10);
+/// The longest time that a request waits until its events are replicated.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What events get beside their data.
-#[derive(Clone, Debug, Default)]
-struct Envelope {
-    query: PublishQuery,
-    idempotency_key: Option<String>,
+/// The events of a request that are committed.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    /// The sequence of the last one.
+    sequence: i64,
+    events: u64,
+    /// Whether this request has stored any of them, and not an earlier one with the same key.
+    has_new: bool,
 }
 
-impl Envelope {
-    fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self, Failure> {
-        let PublishQuery { key, kind, correlation, causation, .. } = &query;
-        for (name, text) in
-            [("key", key), ("kind", kind), ("correlation", correlation), ("causation", causation)]
-        {
-            if text.as_ref().is_some_and(|text| text.chars().count() > LONGEST_FIELD) {
-                return Err(Failure::bad_request(format!(
-                    "`{name}` has more than {LONGEST_FIELD} characters"
-                )));
-            }
-        }
-        let Some(key) = headers.get("idempotency-key") else {
-            return Ok(Self { query, idempotency_key: None });
-        };
-        // The draft standard puts the key in quotes, and most clients don't.
-        let key = key.to_str().unwrap_or_default();
-        let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-        let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
-        if !(1..=LONGEST_FIELD).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
-            return Err(Failure::bad_request(detail));
-        }
-        if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
-            let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
-            return Err(Failure::bad_request(detail).help("put something before it"));
-        }
-        Ok(Self { query, idempotency_key: Some(key.to_owned()) })
+impl Progress {
+    fn add(&mut self, sequence: i64, (receipt, events): &Sent) {
+        *self = Self { sequence, events: self.events + events, has_new: self.has_new || receipt.is_new() };
     }
 
-    /// Publishes events. `before` is the number of events before them in the request.
-    async fn publish(&self, hosted: &Hosted, part: Part<'_>, before: u64) -> Result<Receipt, Failure> {
-        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        if [key, kind, correlation, causation, &self.idempotency_key].into_iter().all(Option::is_none) {
-            return Ok(hosted.publish(messages(part)).await?);
-        }
-        let ids: Vec<Option<String>> = match &self.idempotency_key {
-            None => vec![None; part.len()],
-            Some(_) if before + part.len() as u64 > MOST_WITH_KEY => {
-                let detail = format!("an Idempotency-Key covers at most {MOST_WITH_KEY} events");
-                return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
-                    .help("divide the events among several requests, each with a key of its own"));
-            }
-            Some(key) => (before..before + part.len() as u64)
-                .map(|number| Some(if number == 0 { key.clone() } else { format!("{key}/{number}") }))
-                .collect(),
-        };
-        let messages = messages(part).zip(&ids).map(|(mut message, id)| {
-            let fields = [
-                (key, disruptor_engine::Message::key as fn(_, _) -> _),
-                (kind, disruptor_engine::Message::kind),
-                (correlation, disruptor_engine::Message::correlation),
-                (causation, disruptor_engine::Message::causation),
-                (id, disruptor_engine::Message::id),
-            ];
-            for (text, set) in fields {
-                if let Some(text) = text {
-                    message = set(message, text.as_str());
-                }
-            }
-            message
-        });
-        Ok(hosted.publish(messages).await?)
+    fn to_published(self) -> Published {
+        let Self { sequence, events, has_new } = self;
+        build!(Published { sequence, events, duplicate: !has_new })
     }
 
-    /// Publishes all events, and waits until they are on the disk.
-    async fn publish_all(&self, hosted: &Hosted, events: &Events) -> Result<(Receipt, i64), Failure> {
-        let (mut receipts, mut published) = (Vec::new(), 0);
-        for part in events.parts(hosted.pipeline.stream().ring_size() / 2) {
-            match self.publish(hosted, part, published).await {
-                Ok(receipt) => receipts.push((receipt, part.len() as u64)),
-                Err(failure) if published == 0 => return Err(failure),
-                Err(failure) => {
-                    published = 0;
-                    for (receipt, events) in receipts {
-                        published += if committed(hosted, &receipt).await.is_ok() { events } else { 0 };
-                    }
-                    return Err(failure.stored(published));
-                }
-            }
-            published += part.len() as u64;
-        }
-        let mut last = None;
-        for (receipt, _) in receipts {
-            let sequence = committed(hosted, &receipt).await?;
-            last = Some((receipt, sequence));
-        }
-        last.ok_or_else(|| disruptor_decode::Error::no_event().into())
+    /// Adds to a failure how many events are stored nevertheless.
+    fn fail(self, failure: Failure) -> Failure {
+        // The events that matched before a key was refused belong to the other request.
+        let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
+        if is_refused { failure } else { failure.stored_before(self.events) }
     }
 }
 
-/// Waits until an event is committed. Copies on other servers can take any time, and then clients do better
-/// to ask again.
+/// Waits until an event is committed. Replication can take any time, and then the client had better retry.
 async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
     if !hosted.pipeline.spec().is_replicated() {
         return Ok(receipt.committed().await?);
     }
-    match tokio::time::timeout(LONGEST_COMMIT, receipt.committed()).await {
+    match tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await {
         Ok(committed) => Ok(committed?),
         Err(_) => {
-            let detail = "the event has no copy on another server yet, and may still get one";
+            let detail = "replication timed out; the event may still be committed";
             Err(Failure::later(detail).help("send it again with the same Idempotency-Key"))
         }
     }
 }
 
-/// The form in which events come.
+/// The format in which events come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum Media {
     Json,
     Lines,
     /// curl says this of everything.
@@ -243,9 +169,12 @@ enum Form {
     Bytes,
 }
 
-impl Form {
+impl Media {
     fn of(headers: &HeaderMap) -> Result<Self, Failure> {
-        if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+        if headers
+            .get(CONTENT_ENCODING)
+            .is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"))
+        {
             let detail = "the request is compressed, which this server doesn't read";
             return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it as it is"));
         }
@@ -310,7 +239,8 @@ pub(super) async fn publish(
 /// unusual.
 pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
-    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_').then_some(name)
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    (is_plain && !name.is_empty()).then_some(name)
 }
 
 /// Publishes what a request sends.
@@ -322,29 +252,37 @@ pub(super) async fn publish_to(
     body: Body,
 ) -> Result<Response, Failure> {
     let hosted = find(app, pipeline)?;
-    let form = Form::of(headers)?;
+    let media = Media::of(headers)?;
     let table = query.table().map_err(|cause| Failure::bad_request(cause).code(Code::InvalidParameter))?;
     let envelope = Envelope::new(query, headers)?;
-    if form == Form::Lines && table.is_none() && envelope.query.until.is_none() {
-        let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-        let acknowledges = accepts.contains("ndjson");
-        return stream::publish_lines(hosted, envelope, body, app.stops(), acknowledges).await;
+    let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
+    if media == Media::Lines && table.is_none() && envelope.query.until.is_none() && !is_dry_run {
+        return stream::publish_lines(hosted, envelope, body, app.stops(), accepts(headers, "ndjson")).await;
     }
     let limits = &app.settings().limits;
     let body = read_all(body, limits).await?;
-    let events = match (table, form) {
+    let events = match (table, media) {
         (Some(table), _) => disruptor_decode::decode(body, table)?,
-        (None, Form::Bytes) => Events::one(body),
-        (None, Form::Lines) if !body.trim_ascii().is_empty() => {
+        (None, Media::Bytes) => Events::one(body),
+        (None, Media::Lines) if !body.trim_ascii().is_empty() => {
             disruptor_decode::decode(body, Options::new(Format::Ndjson))?
         }
-        (None, form) => Events::find(body, form == Form::Unknown)?,
+        (None, media) => Events::find(body, media == Media::Unknown)?,
     };
-    store(&hosted, &envelope, &events).await.map(|published| json(StatusCode::OK, &published))
+    if is_dry_run {
+        return envelope.check(&hosted, &events).map(|()| StatusCode::NO_CONTENT.into_response());
+    }
+    let claim = envelope.claim(&hosted).await;
+    store(&hosted, &envelope, &events, claim).await.map(|published| json(StatusCode::OK, &published))
 }
 
 /// Publishes events, and waits for the outcome if the request asks for that.
-async fn store(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<Published, Failure> {
+async fn store(
+    hosted: &Hosted,
+    envelope: &Envelope,
+    events: &Events,
+    claim: Option<Claim<'_>>,
+) -> Result<Published, Failure> {
     let until = envelope.query.until.as_deref();
     if let Some(stage) = until {
         check_stage(hosted, stage)?;
@@ -354,25 +292,28 @@ async fn store(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<
         }
     }
     let timeout = envelope.query.timeout.unwrap_or(30.0);
-    if !(0.0..=LONGEST_WAIT).contains(&timeout) {
-        return Err(Failure::bad_request(format!("`timeout` must be from 0 to {LONGEST_WAIT} seconds")));
+    if !(0.0..=MAX_WAIT_SECONDS).contains(&timeout) {
+        return Err(Failure::bad_request(format!("`timeout` must be from 0 to {MAX_WAIT_SECONDS} seconds"))
+            .code(Code::InvalidParameter));
     }
     let turn = take_turn(hosted)?;
-    if events.is_empty() {
-        let sequence = hosted.pipeline.stream().committed() - 1;
-        return Ok(build!(Published { sequence }));
+    let (mut sent, stream) = (Vec::new(), hosted.pipeline.stream());
+    let result = envelope.publish(hosted, (events, stream.ring_size() / 2), (0, None), &mut sent).await;
+    drop(claim);
+    let mut progress = Progress::default();
+    for sent in &sent {
+        progress.add(committed(hosted, &sent.0).await.map_err(|failure| progress.fail(failure))?, sent);
     }
-    let (receipt, sequence) = envelope.publish_all(hosted, events).await?;
+    result.map_err(|failure| progress.fail(failure))?;
     drop(turn);
-    let mut published = build!(Published {
-        sequence,
-        events: events.len() as u64,
-        duplicate: !receipt.is_new(),
-        hint: events.hint.map(str::to_owned)
-    });
+    let Some((receipt, _)) = sent.last() else {
+        envelope.check(hosted, events)?;
+        return Ok(build!(Published { sequence: stream.committed() - 1 }));
+    };
+    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
     if let Some(stage) = until {
         let outcome =
-            tokio::time::timeout(Duration::from_secs_f64(timeout), hosted.pipeline.outcome(&receipt, stage));
+            tokio::time::timeout(Duration::from_secs_f64(timeout), hosted.pipeline.outcome(receipt, stage));
         let (outcome, reason) = match outcome.await {
             Err(_) => (StageOutcome::Pending, None),
             Ok(outcome) => match outcome? {
@@ -393,6 +334,7 @@ fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
         Failure::new(StatusCode::CONFLICT, detail)
+            .code(Code::ProducerBusy)
             .help("publish when that has ended")
             .retry(Duration::from_secs(1))
     })
@@ -406,19 +348,24 @@ pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), Failure> {
     }
     let help = format!("choose from `{}`", names.join("`, `"));
     let detail = format!("the pipeline has no stage `{}`", stage.escape_debug());
-    Err(Failure::new(StatusCode::NOT_FOUND, detail).help(help))
+    Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
 }
 
 /// Reads a whole request.
 async fn read_all(mut body: Body, limits: &Limits) -> Result<Bytes, Failure> {
-    let most = usize::try_from(limits.request.0).unwrap_or(usize::MAX);
+    let check = |bytes: u64| {
+        if bytes <= limits.request.0 {
+            return Ok(());
+        }
+        let detail = format!("the request has more than {} bytes", limits.request.0);
+        let help = "send a line for each event as application/x-ndjson, which has no limit";
+        Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help))
+    };
+    // Many clients read no response before they have sent everything, so only a hopeless request is cut short.
+    check(body.size_hint().lower() / 2)?;
     let (mut first, mut whole) = (Bytes::new(), Vec::new());
     while let Some(part) = stream::next_part(&mut body, limits.pause.0).await? {
-        if first.len().max(whole.len()) + part.len() > most {
-            let detail = format!("the request has more than {most} bytes");
-            let help = "send a line for each event as application/x-ndjson, which has no limit";
-            return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help));
-        }
+        check((first.len().max(whole.len()) + part.len()) as u64)?;
         // Most requests have one part, which isn't copied.
         if first.is_empty() {
             first = part;

@@ -8,46 +8,33 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use disruptor_api::{Published, build};
-use disruptor_decode::{Decoder, Error, Format, Options};
-use disruptor_engine::Receipt;
+use disruptor_decode::{Decoder, Error, Events, Format, Options};
+use disruptor_engine::Next;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use http_body_util::BodyExt;
 use tokio::sync::{mpsc, watch};
 
-use super::{Envelope, committed};
+use super::{Envelope, Progress, Sent, committed};
+use crate::http::headers::UNBUFFERED;
 use crate::http::problem::{Failure, json};
 use crate::pipelines::Hosted;
 
 /// The number of parts that may wait for the disk. The ring limits their events.
-const WAITING: usize = 256;
+const MAX_WAITING_PARTS: usize = 256;
 
 /// A stream of lines may pause for any time: for a year.
 const STREAM_PAUSE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How far a request has come.
-#[derive(Clone, Debug, Default)]
-struct Progress {
-    sequence: i64,
-    /// The number of events that are on the disk.
-    events: u64,
-    end: Option<Result<(), Failure>>,
-}
+/// How long lines with an idempotency key wait for what follows them, unless the client waits for their
+/// acknowledgement. The last event of a request is stored with the fact that it is the last.
+const LINGER: Duration = Duration::from_millis(250);
 
-impl Progress {
-    fn to_line(&self) -> String {
-        let published = build!(Published { sequence: self.sequence, events: self.events });
-        let line = match &self.end {
-            Some(Err(failure)) => return failure.clone().stored(self.events).to_line(),
-            _ => serde_json::to_string(&published),
-        };
-        line.unwrap_or_default() + "\n"
-    }
-}
+/// How far a request has come, and its result once it has ended.
+type State = (Progress, Option<Result<(), Failure>>);
 
-/// Publishes all lines. If `acknowledges`, the answer has a line whenever events have become durable.
-/// Otherwise the answer comes at the end, and its status says whether all events were published.
+/// Publishes all lines. If `acknowledges`, the response has a line whenever events have become durable.
+/// Otherwise it comes at the end, and its status says whether all events were published.
 pub(super) async fn publish_lines(
     hosted: Arc<Hosted>,
     envelope: Envelope,
@@ -56,110 +43,158 @@ pub(super) async fn publish_lines(
     acknowledges: bool,
 ) -> Result<Response, Failure> {
     let turn = super::take_turn(&hosted)?;
-    let (sender, mut progress) = watch::channel(Progress::default());
-    if !acknowledges {
-        take_in(&hosted, &envelope, body, stops, &sender).await;
-        let progress = progress.borrow().clone();
-        return match progress.end {
-            Some(Err(failure)) if progress.events > 0 => Err(failure.stored(progress.events)),
-            Some(Err(failure)) => Err(failure),
-            _ if progress.events == 0 => Err(Error::no_event().into()),
-            _ => Ok(json(
-                StatusCode::OK,
-                &build!(Published { sequence: progress.sequence, events: progress.events }),
-            )),
-        };
-    }
-    tokio::spawn(async move {
-        take_in(&hosted, &envelope, body, stops, &sender).await;
+    let (sender, mut state) = watch::channel(State::default());
+    let linger = if acknowledges { Duration::ZERO } else { LINGER };
+    let work = async move {
+        let end = take_in(&hosted, &envelope, (body, linger), stops, &sender).await;
         drop(turn);
-    });
-    // The status tells whether the first events were published.
-    let first = progress.wait_for(|progress| progress.events > 0 || progress.end.is_some()).await;
-    let first = first.map(|progress| progress.clone()).unwrap_or_default();
-    if first.events == 0 {
-        return Err(first.end.and_then(Result::err).unwrap_or_else(|| Error::no_event().into()));
+        sender.send_modify(|state| state.1 = Some(end));
+    };
+    if !acknowledges {
+        work.await;
+        return result(&state.borrow()).map(|progress| json(StatusCode::OK, &progress.to_published()));
     }
-    progress.mark_changed();
-    let lines = futures_util::stream::unfold(Some(progress), async |progress| {
-        let mut progress = progress?;
-        progress.changed().await.ok()?;
-        let now = progress.borrow_and_update().clone();
-        let line = Ok::<_, std::convert::Infallible>(Bytes::from(now.to_line()));
-        Some((line, now.end.is_none().then_some(progress)))
+    tokio::spawn(work);
+    // The status tells whether the first events were published. A request that is refused for its key may
+    // begin with duplicates, which are acknowledged first.
+    let _ = state.wait_for(|(progress, end)| progress.events > 0 || end.is_some()).await;
+    let first = state.borrow().clone();
+    if !first.0.has_new {
+        result(&first)?;
+    }
+    state.mark_changed();
+    let lines = futures_util::stream::unfold(Some(state), async |state| {
+        let mut state = state?;
+        state.changed().await.ok()?;
+        let now = state.borrow_and_update().clone();
+        let line = match result(&now) {
+            Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
+            Err(failure) => failure.to_line(),
+        };
+        Some((Ok::<_, std::convert::Infallible>(Bytes::from(line)), now.1.is_none().then_some(state)))
     });
-    let media = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"))];
-    Ok((media, Body::from_stream(lines)).into_response())
+    let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
+    Ok((headers, Body::from_stream(lines)).into_response())
+}
+
+fn result((progress, end): &State) -> Result<Progress, Failure> {
+    match end {
+        Some(Err(failure)) => Err(progress.fail(failure.clone())),
+        _ if progress.events == 0 => Err(Error::no_event().into()),
+        _ => Ok(*progress),
+    }
 }
 
 /// Publishes all lines, and tells how far it has come.
 async fn take_in(
     hosted: &Hosted,
     envelope: &Envelope,
-    body: Body,
+    body: (Body, Duration),
     stops: watch::Receiver<bool>,
-    progress: &watch::Sender<Progress>,
-) {
-    let (receipts, mut waiting) = mpsc::channel::<(Receipt, u64)>(WAITING);
-    let publish = async move {
-        let result = publish_all(hosted, envelope, body, stops, &receipts).await;
-        drop(receipts);
-        result
-    };
+    state: &watch::Sender<State>,
+) -> Result<(), Failure> {
+    let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
+    let publish =
+        Intake { hosted, envelope, receipts, published: 0, held: None, unclosed: None }.run(body, stops);
     let acknowledge = async {
-        while let Some((receipt, events)) = waiting.recv().await {
-            let sequence = committed(hosted, &receipt).await?;
-            progress.send_modify(|progress| {
-                progress.sequence = sequence;
-                progress.events += events;
-            });
+        while let Some(sent) = waiting.recv().await {
+            let sequence = committed(hosted, &sent.0).await?;
+            state.send_modify(|state| state.0.add(sequence, &sent));
         }
         Ok::<_, Failure>(())
     };
-    let end = match select(pin!(publish), pin!(acknowledge)).await {
+    match select(pin!(publish), pin!(acknowledge)).await {
         Either::Left((published, acknowledge)) => acknowledge.await.and(published),
         Either::Right((Ok(()), publish)) => publish.await,
         // The journal has failed, so nothing more is taken in.
         Either::Right((failed, _)) => failed,
-    };
-    progress.send_modify(|progress| progress.end = Some(end));
+    }
 }
 
-async fn publish_all(
-    hosted: &Hosted,
-    envelope: &Envelope,
-    mut body: Body,
-    mut stops: watch::Receiver<bool>,
-    receipts: &mpsc::Sender<(Receipt, u64)>,
-) -> Result<(), Failure> {
-    let most = hosted.pipeline.stream().ring_size() / 4;
-    let (mut decoder, mut published) = (Decoder::new(Options::new(Format::Ndjson)), 0);
-    loop {
-        let part = tokio::select! {
-            biased;
-            part = next_part(&mut body, STREAM_PAUSE) => part?,
-            _ = stops.wait_for(|stops| *stops) => {
-                let help = "send the lines after those that are stored again";
-                return Err(Failure::later("the server stops").help(help));
-            }
-        };
-        let has_ended = part.is_none();
-        match part {
-            Some(part) => decoder.push(part),
-            None => decoder.finish(),
+/// Publishes the lines of a request.
+struct Intake<'a> {
+    hosted: &'a Hosted,
+    envelope: &'a Envelope,
+    receipts: mpsc::Sender<Sent>,
+    published: u64,
+    /// Events with an idempotency key that wait for what follows them.
+    held: Option<Events>,
+    /// The last events, if they were published without knowing that.
+    unclosed: Option<Events>,
+}
+
+impl Intake<'_> {
+    async fn run(mut self, body: (Body, Duration), stops: watch::Receiver<bool>) -> Result<(), Failure> {
+        if let Err(failure) = self.read(body, stops).await {
+            return self.flush(Some(Next::Unknown)).await.and(Err(failure));
         }
-        for events in &mut decoder {
-            for part in events?.parts(most) {
-                let receipt = envelope.publish(hosted, part, published).await?;
-                published += part.len() as u64;
-                if receipts.send((receipt, part.len() as u64)).await.is_err() {
-                    return Ok(());
+        self.flush(None).await?;
+        let Some(events) = self.unclosed.take() else { return Ok(()) };
+        // These are duplicates by now. Publishing them again refuses a request that is shorter than the first.
+        let place = (self.published - events.len() as u64, None);
+        self.envelope.publish(self.hosted, (&events, usize::MAX), place, &mut Vec::new()).await
+    }
+
+    async fn read(
+        &mut self,
+        (mut body, linger): (Body, Duration),
+        mut stops: watch::Receiver<bool>,
+    ) -> Result<(), Failure> {
+        let mut decoder = Decoder::new(Options::new(Format::Ndjson));
+        loop {
+            let is_holding = self.held.is_some();
+            let part = tokio::select! {
+                biased;
+                part = next_part(&mut body, STREAM_PAUSE) => Some(part?),
+                _ = stops.wait_for(|stops| *stops) => {
+                    let help = "send the lines after those that are stored again";
+                    return Err(Failure::later("the server is stopping").help(help));
+                }
+                () = async { if !linger.is_zero() { tokio::time::sleep(linger).await } }, if is_holding => None,
+            };
+            let Some(part) = part else {
+                self.flush(Some(Next::Unknown)).await?;
+                continue;
+            };
+            let has_ended = part.is_none();
+            match part {
+                Some(part) => decoder.push(part),
+                None => decoder.finish(),
+            }
+            for events in &mut decoder {
+                let events = events?;
+                if events.is_empty() {
+                    continue;
+                }
+                self.flush(Some(Next::Event)).await?;
+                (self.held, self.unclosed) = (Some(events), None);
+                if !self.envelope.has_key() {
+                    self.flush(None).await?;
                 }
             }
+            if has_ended {
+                return Ok(());
+            }
         }
-        if has_ended {
-            return Ok(());
+    }
+
+    /// Publishes the events that are held. `next` follows them, or with `None` the end of the request.
+    async fn flush(&mut self, next: Option<Next>) -> Result<(), Failure> {
+        let Some(events) = self.held.take() else { return Ok(()) };
+        let (max_events, mut sent) = (self.hosted.pipeline.stream().ring_size() / 4, Vec::new());
+        let claim = self.envelope.claim(self.hosted).await;
+        let result = self
+            .envelope
+            .publish(self.hosted, (&events, max_events), (self.published, next), &mut sent)
+            .await;
+        drop(claim);
+        for sent in sent {
+            self.published += sent.1;
+            // Without a receiver, the request has already failed.
+            let _ = self.receipts.send(sent).await;
         }
+        self.unclosed = (next == Some(Next::Unknown)).then_some(events);
+        result
     }
 }
 

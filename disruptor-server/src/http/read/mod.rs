@@ -1,35 +1,36 @@
 //! Reading events, also live.
 
+mod reading;
+mod resume;
 mod socket;
 
 use std::convert::Infallible;
-use std::time::Duration;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT};
 use axum::response::{IntoResponse, Response};
-use bytes::BytesMut;
-use disruptor_engine::{ConsumeError, Sequence, Start};
+use disruptor_api::Code;
+use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
+use futures_util::{StreamExt, stream};
 use serde::Deserialize;
-use tokio::sync::watch;
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
+use super::connection::Connection;
+use super::forward::Caller;
+use super::headers::{LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts};
 use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
-use crate::pipeline::Reader;
-use crate::pipelines::Hosted;
+use reading::{End, Reading, Step, id_block};
+use resume::LastEvent;
 
 /// The number of bytes that are sent at a time.
-const PART: usize = 128 << 10;
-
-/// A comment in server-sent events after this time without an event keeps proxies from closing the
-/// connection.
-const HEARTBEAT: Duration = Duration::from_secs(15);
+const WRITE_BYTES: usize = 128 << 10;
 
 /// Which events to read.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -52,23 +53,36 @@ pub(super) struct ReadQuery {
     /// Send only the data of each event, without sequence and time.
     #[param(required = false)]
     bare: Option<bool>,
+    /// Resume after this event: its sequence, `@` and its time. If the pipeline was replaced since, the status
+    /// is 410. It overrides `from`.
+    #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z)?$")]
+    last_event_id: Option<String>,
 }
 
-/// How browsers go on after a broken connection.
+/// How browsers resume after a broken connection.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct ReadHeaders {
-    /// Read from the event after this one.
-    #[param(rename = "Last-Event-ID", required = false, value_type = i64, minimum = 0)]
-    last_event_id: Option<i64>,
+    /// The same as `last_event_id` in the query, which it overrides.
+    #[param(rename = "Last-Event-ID", required = false, inline)]
+    last_event_id: Option<EventId>,
+}
+
+/// A sequence, or a sequence with `@` and the event's time.
+#[derive(Deserialize, ToSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "this is only the schema of a header")]
+enum EventId {
+    Sequence(i64),
+    WithTime(String),
 }
 
 /// Read events
 ///
 /// Each line is an event. With `Accept: text/event-stream` they come as server-sent events, and as messages
-/// if the request asks for a WebSocket. To go on after a broken connection, ask `from` the sequence after the
-/// last one; browsers do this by themselves with `Last-Event-ID`.
+/// if the request asks for a WebSocket. To resume after a broken connection, name the last event in
+/// `last_event_id`; browsers do this by themselves with `Last-Event-ID`.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/events",
@@ -85,7 +99,7 @@ struct ReadHeaders {
         )),
         (
             status = 410,
-            description = "Retention has removed the event; `first` is the first that is left",
+            description = "The pipeline was replaced, or retention has removed the events before `first`",
             body = Failure,
             content_type = "application/problem+json",
         ),
@@ -96,175 +110,117 @@ pub(super) async fn read(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<ReadQuery>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Failure> {
     let hosted = find(&app, &pipeline)?;
-    let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let stream = hosted.pipeline.stream();
     let frame = match &upgrade {
         Ok(_) => Frame::Nothing,
-        Err(_) if accepts.contains("text/event-stream") => Frame::ServerSent,
+        Err(rejection) if headers.contains_key(SEC_WEBSOCKET_KEY) => {
+            return Err(Failure::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
+                .help("a proxy must use HTTP/1.1, and pass the headers Upgrade and Connection on"));
+        }
+        Err(_) if accepts(&headers, "text/event-stream") => Frame::ServerSent,
         Err(_) => Frame::Lines,
     };
-    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
-    let reading = Reading::new(&hosted, &query, last, frame, app.stops())?;
-    if let Ok(upgrade) = upgrade {
-        return Ok(upgrade.on_upgrade(|socket| socket::send(socket, reading)));
+    if let Some(stage) = &query.after {
+        check_stage(&hosted, stage)?;
     }
-    let media = if frame == Frame::Lines { "application/x-ndjson" } else { "text/event-stream" };
+    let mut start = parse_start(stream, query.from.as_deref())?;
+    let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
+    let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
+    let last = last.map(str::parse::<LastEvent>).transpose()?;
+    if let Some(last) = last {
+        last.verify(&app, (&pipeline, &hosted), caller, &headers).await?;
+        start = Start::At(last.sequence.saturating_add(1));
+    }
+    let first = stream.first_sequence()?;
+    let wanted = if let Start::At(wanted) = start { wanted } else { first };
+    if wanted < first {
+        return Err(ConsumeError::Gone { wanted, first }.into());
+    }
+    let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
+    // Browsers reconnect when server-sent events end, so these follow by default.
+    let follows = query.follow.unwrap_or(frame != Frame::Lines);
+    let before = wanted - 1;
+    let writer = Writer::new(frame, query.bare.unwrap_or(false));
+    let limit = query.limit.map_or(u64::MAX, |limit| limit.0);
+    let reading = Reading::new(&hosted, consumer, writer, (follows, limit), app.stops());
+    if let Ok(upgrade) = upgrade {
+        return Ok(upgrade.on_upgrade(async move |socket| {
+            socket::serve(socket, reading).await;
+            drop(connection);
+        }));
+    }
+    let mut resume = last.unwrap_or(LastEvent { sequence: before, time: None });
+    if follows {
+        connection.end_when_closed();
+        resume.time = resume.time.or_else(|| hosted.time_of(before));
+    }
+    let (media, body) = if frame == Frame::ServerSent {
+        // An event that doesn't exist yet would look like one of another pipeline.
+        let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
+        ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
+    } else {
+        // JSON may begin with a space, while an empty line isn't JSON.
+        ("application/x-ndjson", body(reading, frame, None, takes_heartbeats(&headers).then_some(" ")))
+    };
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(media)),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        (RESUME_ID, resume.to_header()),
+        UNBUFFERED,
     ];
-    let parts = futures_util::stream::unfold(reading, async |mut reading| {
-        let part = reading.next_part().await?;
-        Some((Ok::<Bytes, Infallible>(part), reading))
-    });
-    Ok((headers, Body::from_stream(parts)).into_response())
+    Ok((headers, body).into_response())
 }
 
-/// A client that reads events. It keeps nothing on the server after its connection has ended.
-#[derive(Debug)]
-struct Reading {
-    consumer: Reader,
-    writer: Writer,
-    frame: Frame,
-    buffer: BytesMut,
-    /// Where reading ends, unless it follows new events.
-    end: Option<Sequence>,
-    /// The number of events that may still be sent.
-    left: u64,
-    stops: watch::Receiver<bool>,
-    has_ended: bool,
-}
-
-impl Reading {
-    fn new(
-        hosted: &Hosted,
-        query: &ReadQuery,
-        last: Option<&str>,
-        frame: Frame,
-        stops: watch::Receiver<bool>,
-    ) -> Result<Self, Failure> {
-        let stream = hosted.pipeline.stream();
-        let from = match query.from.as_deref() {
-            None => Start::First,
-            Some("live") => Start::Live,
-            Some(from) => match from.parse::<Sequence>() {
-                // The last events, or all that are left if there are fewer.
-                Ok(from) if from < 0 => {
-                    Start::At(stream.committed().saturating_add(from).max(stream.first_sequence()?))
-                }
-                Ok(from) => Start::At(from),
-                Err(_) => {
-                    let detail =
-                        "`from` must be a sequence, `live`, or a negative number for the last events";
-                    return Err(Failure::bad_request(detail));
-                }
-            },
-        };
-        let start = match last.map(str::parse::<Sequence>) {
-            None => from,
-            Some(Ok(last @ 0..)) => Start::At(last.saturating_add(1)),
-            Some(_) => return Err(Failure::bad_request("the Last-Event-ID must be a sequence")),
-        };
-        if let Start::At(wanted) = start {
-            let first = stream.first_sequence()?;
-            if wanted < first {
-                return Err(ConsumeError::Gone { wanted, first }.into());
+fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {
+    Ok(match from {
+        None => Start::First,
+        Some("live") => Start::At(stream.committed()),
+        Some(from) => match from.parse::<Sequence>() {
+            // The last events, or all that are left if there are fewer.
+            Ok(from) if from < 0 => {
+                Start::At(stream.committed().saturating_add(from).max(stream.first_sequence()?))
             }
-        }
-        if let Some(stage) = &query.after {
-            check_stage(hosted, stage)?;
-        }
-        let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
-        // Browsers reconnect when server-sent events end, so these go on by default.
-        let follows = query.follow.unwrap_or(frame != Frame::Lines);
-        Ok(Self {
-            consumer,
-            writer: Writer::new(frame, query.bare.unwrap_or(false)),
-            frame,
-            buffer: BytesMut::new(),
-            end: (!follows).then(|| stream.committed()),
-            left: query.limit.map_or(u64::MAX, |limit| limit.0),
-            stops,
-            has_ended: false,
-        })
-    }
+            Ok(from) => Start::At(from),
+            Err(_) => {
+                let detail = "`from` must be a sequence, `live`, or a negative number for the last events";
+                return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
+            }
+        },
+    })
+}
 
-    /// Waits until there are events, and returns as many as belong into one write.
-    async fn next_part(&mut self) -> Option<Bytes> {
-        self.next_events(PART).await.map(|()| self.buffer.split().freeze())
-    }
+/// Releases of the Rust client that don't ask for NDJSON by name take nothing before an event. They reconnect
+/// when a connection is quiet.
+fn takes_heartbeats(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+    !agent.starts_with(b"disruptor-client/") || accepts(headers, "ndjson")
+}
 
-    /// Waits until there are events, and writes them into the buffer, up to a number of bytes. Returns `None`
-    /// at the end.
-    async fn next_events(&mut self, most: usize) -> Option<()> {
-        if self.has_ended {
-            return None;
-        }
-        self.buffer.reserve(most.min(PART));
+/// Returns the body of a response. An error is its last line, because the status has been sent by then.
+fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Option<&'static str>) -> Body {
+    let parts = stream::unfold(Some(reading), move |reading| async move {
+        let mut reading = reading?;
         loop {
-            // Filters take processor time, during which this thread serves nobody else.
-            let filled = if self.consumer.has_filters() {
-                tokio::task::block_in_place(|| self.fill(most))
-            } else {
-                self.fill(most)
-            };
-            match filled {
-                Err(error) => {
-                    self.fail(error);
-                    return Some(());
-                }
-                Ok(()) if !self.buffer.is_empty() => return Some(()),
-                Ok(()) if self.has_ended => return None,
-                Ok(()) => {}
-            }
-            let ready = tokio::select! {
-                ready = self.consumer.wait_async() => ready,
-                _ = self.stops.wait_for(|stops| *stops) => return None,
-                () = tokio::time::sleep(HEARTBEAT), if self.frame == Frame::ServerSent => {
-                    self.buffer.extend_from_slice(b":\n\n");
-                    return Some(());
-                }
-            };
-            match ready {
-                Ok(true) => {}
-                Ok(false) => return None,
-                Err(error) => {
-                    self.fail(error);
-                    return Some(());
+            match (reading.next(WRITE_BYTES).await, heartbeat) {
+                (Step::Events(events), _) => return Some((events, Some(reading))),
+                (Step::Heartbeat, Some(heartbeat)) => return Some((heartbeat.into(), Some(reading))),
+                (Step::Heartbeat, None) => {}
+                (Step::End(End::Complete | End::Stopping | End::Closed), _) => return None,
+                (Step::End(End::Gone(failure) | End::Failed(failure)), _) => {
+                    let mut line = failure.to_line();
+                    if frame == Frame::ServerSent {
+                        line = format!("event: problem\ndata: {line}\n");
+                    }
+                    return Some((line.into(), None));
                 }
             }
         }
-    }
-
-    /// Writes the events that are there.
-    fn fill(&mut self, most: usize) -> Result<(), ConsumeError> {
-        while self.buffer.len() < most {
-            if self.left == 0 || self.end.is_some_and(|end| self.consumer.next_sequence() >= end) {
-                self.has_ended = true;
-                return Ok(());
-            }
-            let Some(event) = self.consumer.try_next()? else {
-                // Without `follow`, reading ends where the stage is that it comes after.
-                self.has_ended = self.end.is_some();
-                return Ok(());
-            };
-            self.writer.write(&event, &mut self.buffer);
-            self.left -= 1;
-        }
-        Ok(())
-    }
-
-    /// Ends with the reason, because the status has been sent already.
-    fn fail(&mut self, error: ConsumeError) {
-        self.has_ended = true;
-        let line = Failure::from(error).to_line();
-        if self.frame == Frame::ServerSent {
-            self.buffer.extend_from_slice(format!("event: problem\ndata: {line}\n").as_bytes());
-        } else {
-            self.buffer.extend_from_slice(line.as_bytes());
-        }
-    }
+    });
+    Body::from_stream(stream::iter(greeting.map(Bytes::from)).chain(parts).map(Ok::<_, Infallible>))
 }

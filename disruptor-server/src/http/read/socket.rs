@@ -1,32 +1,68 @@
 //! Events as messages of a WebSocket.
 
-use axum::extract::ws::{Message, Utf8Bytes, WebSocket};
-use futures_util::{SinkExt, StreamExt};
+use std::pin::pin;
+use std::time::Duration;
 
-use super::Reading;
+use axum::body::Bytes;
+use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket, close_code};
+use futures_util::SinkExt;
+use futures_util::stream::{SplitSink, StreamExt};
 
-/// Sends each event as a message, until the client closes the connection.
-pub(super) async fn send(socket: WebSocket, mut reading: Reading) {
+use super::reading::{End, Reading, Step};
+
+/// The close code for what HTTP says with 410. Codes from 4000 on belong to applications.
+const GONE: u16 = 4410;
+
+/// The time that a client has to take the close frame and to confirm it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends each event as a message, until reading ends or the client closes the connection.
+pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
     let (mut sender, mut receiver) = socket.split();
-    let send = async {
-        loop {
-            // One event at a time goes into the buffer, and so becomes a message of its own. The messages of
-            // all events that are there already leave together.
-            let is_there = reading.fill(1).is_ok() && !reading.buffer.is_empty();
-            if !is_there && (sender.flush().await.is_err() || reading.next_events(1).await.is_none()) {
-                break;
-            }
-            let Ok(text) = Utf8Bytes::try_from(reading.buffer.split().freeze()) else { break };
-            if sender.feed(Message::Text(text)).await.is_err() {
-                return;
-            }
-        }
-        let _ = sender.send(Message::Close(None)).await;
+    let mut stops = reading.stops();
+    // Receiving answers pings, and notices when the client has gone.
+    let mut receive = pin!(async { while let Some(Ok(_)) = receiver.next().await {} });
+    let end = tokio::select! {
+        end = send(&mut sender, &mut reading) => end,
+        _ = stops.wait_for(|stops| *stops) => Some(End::Stopping),
+        () = &mut receive => None,
     };
-    // Reading answers pings, and notices when the client has gone.
-    let receive = async { while let Some(Ok(_)) = receiver.next().await {} };
-    tokio::select! {
-        () = send => {}
-        () = receive => {}
+    let Some(end) = end else { return };
+    let (code, reason) = match &end {
+        End::Complete => (close_code::NORMAL, "all events were sent"),
+        End::Stopping => (close_code::AWAY, "the server is stopping"),
+        End::Closed => (close_code::RESTART, "the pipeline is being reopened"),
+        End::Gone(_) => (GONE, "the events were removed"),
+        End::Failed(_) => (close_code::ERROR, "the events can't be read"),
+    };
+    let close = async {
+        if let End::Gone(failure) | End::Failed(failure) = &end {
+            sender.feed(Message::text(failure.to_line())).await?;
+        }
+        sender.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await?;
+        receive.await;
+        Ok::<_, axum::Error>(())
+    };
+    // The connection ends either way.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+}
+
+/// Returns why reading has ended, or `None` if the connection is broken.
+async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
+    loop {
+        // Each event is a message of its own. Those that are there already leave together.
+        let step = match reading.try_next(1) {
+            Some(step) => step,
+            None => {
+                sender.flush().await.ok()?;
+                reading.next(1).await
+            }
+        };
+        let message = match step {
+            Step::Events(event) => Message::Text(Utf8Bytes::try_from(event).ok()?),
+            Step::Heartbeat => Message::Ping(Bytes::new()),
+            Step::End(end) => return Some(end),
+        };
+        sender.feed(message).await.ok()?;
     }
 }

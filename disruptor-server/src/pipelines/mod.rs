@@ -1,5 +1,7 @@
 //! All pipelines of a server, by name.
 
+mod hosted;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
@@ -7,63 +9,14 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use disruptor_api::{Definition, Problem};
-use disruptor_engine::{Message, Options, PublishError, Publisher, Receipt, Stream};
+use disruptor_engine::{Options, Stream};
 
-use crate::letters::Settled;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
 use crate::util::{lock, log};
-
-/// The longest time that a request waits for a full ring, before it is asked to come again.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) use hosted::{Claim, Deletion, Hosted};
 
 /// The longest time until the journal of a pipeline whose definition changes can be opened again.
 const REOPEN: Duration = Duration::from_secs(5);
-
-/// The number of publishers that a pipeline keeps for later requests.
-const KEPT: usize = 64;
-
-/// A pipeline that clients can use.
-#[derive(Debug)]
-pub(crate) struct Hosted {
-    pub(crate) pipeline: Pipeline,
-    pub(crate) settled: Settled,
-    publishers: Mutex<Vec<Publisher>>,
-}
-
-impl Hosted {
-    fn new(pipeline: Pipeline) -> Self {
-        Self { settled: Settled::new(pipeline.stream()), pipeline, publishers: Mutex::default() }
-    }
-
-    fn try_publish<'a>(&self, messages: impl Iterator<Item = Message<'a>>) -> Result<Receipt, PublishError> {
-        let kept = lock(&self.publishers).pop();
-        let mut publisher = kept.unwrap_or_else(|| self.pipeline.stream().publisher());
-        let published = publisher.try_publish_batch(messages);
-        let mut publishers = lock(&self.publishers);
-        if publishers.len() < KEPT {
-            publishers.push(publisher);
-        }
-        published
-    }
-
-    /// Publishes events with consecutive sequences. If the ring is full, this waits until there is room.
-    pub(crate) async fn publish<'a>(
-        &self,
-        messages: impl Iterator<Item = Message<'a>> + Clone,
-    ) -> Result<Receipt, PublishError> {
-        let mut deadline = None;
-        loop {
-            match self.try_publish(messages.clone()) {
-                Err(PublishError::Full)
-                    if Instant::now() < *deadline.get_or_insert_with(|| Instant::now() + PATIENCE) =>
-                {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-                published => return published,
-            }
-        }
-    }
-}
 
 /// The time that stages have for their present event when another server takes over.
 const RELEASE: Duration = Duration::from_secs(2);
@@ -299,7 +252,7 @@ impl Pipelines {
         let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
-        lock(&known.publishers).clear();
+        known.drop_publishers();
         known.pipeline.stop_inputs();
         known.pipeline.stream().clone().close();
         Ok(())
@@ -339,7 +292,8 @@ impl Pipelines {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         match removed {
             Some(hosted) => {
-                lock(&hosted.publishers).clear();
+                hosted.deletion.begin();
+                hosted.drop_publishers();
                 hosted.pipeline.remove().map_err(Refusal::Failed)?;
             }
             // Only names from the directory are here, so this leads nowhere else.
@@ -390,7 +344,7 @@ impl Pipelines {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         self.fail(name, vec![Problem::new("another server takes over the pipeline").help("try again")]);
         if let Some(hosted) = removed {
-            lock(&hosted.publishers).clear();
+            hosted.drop_publishers();
             hosted.pipeline.stop_inputs();
             // A stage that is stuck doesn't hold up the others.
             hosted.pipeline.stop(RELEASE);

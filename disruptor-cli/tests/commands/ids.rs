@@ -1,0 +1,80 @@
+//! `--id`, and followers of a pipeline that is replaced.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use disruptor_client::Client;
+use serde_json::Value;
+
+use crate::common::{Server, errors, serve};
+
+fn numbers(count: u32) -> String {
+    (0..count).map(|number| format!("{number}\n")).collect()
+}
+
+fn count(server: &Server) -> Value {
+    let details = server.run(&["pipeline", "get", "orders", "-o", "json"]);
+    serde_json::from_str::<Value>(&details).expect("JSON")["next"].clone()
+}
+
+#[test]
+fn an_id_names_one_input_and_never_another() {
+    let server = Server::start();
+    let publish =
+        |id, input: &str| server.feed(&["event", "publish", "orders", "--id", id], input.as_bytes());
+    // The input has an error right behind its first request, and is corrected.
+    assert!(!publish("day", &(numbers(10_000) + "{]\n")).status.success());
+    assert!(publish("day", &numbers(20_000)).status.success());
+    for other in
+        [numbers(10_000), numbers(19_999), numbers(20_001), numbers(20_000).replace("\n19000", "\n7")]
+    {
+        let refused = errors(&publish("day", &other));
+        assert!(refused.contains("was used for other events"), "{refused}");
+    }
+    server.run(&["event", "publish", "orders", "--id", "day-1", "10000"]);
+    server.run(&["event", "publish", "orders", "--id", "day-1-1", "2"]);
+    server.run(&["event", "publish", "orders", "--id", "pair", "1", "2"]);
+    server.run(&["event", "publish", "orders", "--id", "pair-1", "2"]);
+    assert_eq!(count(&server), 20_005);
+}
+
+#[test]
+fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
+    let mut server = Server::start();
+    let file = server.directory.path().join("day.ndjson");
+    std::fs::write(&file, numbers(110_000)).expect("written");
+    let command = ["event", "batch", "orders", file.to_str().expect("UTF-8"), "--id", "day"];
+    server.run(&command);
+    assert!(server.run(&command).contains("DUPLICATE"));
+    server.process.kill().and_then(|()| server.process.wait()).expect("ended");
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
+    let refused = errors(&server.command(&command).output().expect("the program"));
+    assert!(refused.contains("all its events are stored"), "{refused}");
+    assert_eq!(count(&server), 110_000);
+}
+
+#[test]
+fn a_follower_fails_when_its_pipeline_is_deleted() {
+    let server = Server::start();
+    server.run(&["event", "publish", "orders", "1"]);
+    let mut follow = server.command(&["event", "read", "orders", "--data", "--follow"]);
+    let mut follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program");
+    let mut lines = BufReader::new(follow.stdout.take().expect("its output")).lines();
+    assert_eq!(lines.next().expect("a line").expect("UTF-8"), "1");
+    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    let output = follow.wait_with_output().expect("it ends");
+    assert!(!output.status.success() && errors(&output).contains("deleted"), "{}", errors(&output));
+}
+
+#[test]
+fn a_client_that_reconnects_notices_that_its_pipeline_was_replaced() {
+    let mut server = Server::start();
+    server.run(&["event", "publish", "orders", "1"]);
+    let orders = Client::new(&server.url).expect("an address").pipeline("orders");
+    let mut events = orders.read().follow().events::<u32>();
+    assert_eq!(events.next().expect("an event").expect("read").data, 1);
+    server.process.kill().and_then(|()| server.process.wait()).expect("ended");
+    server.process = serve(&server.directory.path().join("other"), &server.url, &[]).0;
+    server.run(&["event", "publish", "orders", "7", "8"]);
+    assert_eq!(events.next().expect("an error").expect_err("no event").status(), Some(410));
+}

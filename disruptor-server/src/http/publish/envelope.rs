@@ -1,0 +1,165 @@
+//! What the events of a request get beside their data, and their way into the ring.
+
+use axum::http::{HeaderMap, StatusCode};
+use disruptor_api::Code;
+use disruptor_decode::{Events, Part};
+use disruptor_engine::{IdempotencyKey, Message, Next, Receipt};
+
+use super::PublishQuery;
+use crate::http::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_PART};
+use crate::http::problem::Failure;
+use crate::inlet::messages;
+use crate::pipelines::{Claim, Hosted};
+
+/// The number of events in a request with an `Idempotency-Key`.
+const MAX_EVENTS_WITH_KEY: u64 = 10_000;
+
+/// The prefixes of the ids that the server gives: to timers, dead letters that are sent again, events from
+/// other pipelines and those of inputs.
+const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
+
+/// The length of a key and of the other fields of an event.
+const MAX_FIELD_CHARS: usize = 1000;
+
+/// What a request says about all its events.
+#[derive(Clone, Debug)]
+pub(super) struct Envelope {
+    pub(super) query: PublishQuery,
+    key: Option<RequestKey>,
+}
+
+/// The headers `Idempotency-Key` and `Idempotency-Part`.
+#[derive(Clone, Debug)]
+struct RequestKey {
+    key: String,
+    part: Option<u32>,
+    /// What follows the request's last event.
+    end: Next,
+}
+
+/// Events that are in the ring: the receipt of the last one, and their number.
+pub(super) type Sent = (Receipt, u64);
+
+fn invalid(detail: impl Into<String>) -> Failure {
+    Failure::bad_request(detail).code(Code::InvalidParameter)
+}
+
+impl RequestKey {
+    fn parse(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
+        let part = headers.get(IDEMPOTENCY_PART);
+        let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
+        let key = match (keys.next(), part) {
+            (None, None) => return Ok(None),
+            (key, _) => key.and_then(|key| key.to_str().ok()).unwrap_or_default(),
+        };
+        if keys.any(|other| other != key) {
+            return Err(invalid("the request has several Idempotency-Keys").help("send one"));
+        }
+        // The draft standard puts the key in quotes, and most clients don't.
+        let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
+        let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
+        if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
+            return Err(invalid(detail));
+        }
+        if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
+            let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
+            return Err(invalid(detail).help("put something before it"));
+        }
+        let Some(part) = part else {
+            return Ok(Some(Self { key: key.to_owned(), part: None, end: Next::End }));
+        };
+        let parse = || {
+            let end = match part.as_bytes() {
+                b"more" => Next::Part,
+                b"last" => Next::End,
+                b"unknown" => Next::Unknown,
+                _ => return None,
+            };
+            let (key, number) = key.rsplit_once('-').filter(|(key, _)| !key.is_empty())?;
+            Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
+        };
+        let detail =
+            "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`";
+        parse().map(Some).ok_or_else(|| invalid(detail))
+    }
+
+    /// Returns the key for `events` that come after `before` others in the request.
+    fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, Failure> {
+        if before + events as u64 > MAX_EVENTS_WITH_KEY {
+            let detail = format!("a request with an Idempotency-Key can have {MAX_EVENTS_WITH_KEY} events");
+            return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
+                .help("divide the events among several requests, each with a key of its own"));
+        }
+        let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.end);
+        Ok(self.part.map_or(key, |part| key.part(part)))
+    }
+}
+
+impl Envelope {
+    pub(super) fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self, Failure> {
+        let PublishQuery { key, kind, correlation, causation, .. } = &query;
+        for (name, text) in
+            [("key", key), ("kind", kind), ("correlation", correlation), ("causation", causation)]
+        {
+            if text.as_ref().is_some_and(|text| text.chars().count() > MAX_FIELD_CHARS) {
+                return Err(invalid(format!("`{name}` has more than {MAX_FIELD_CHARS} characters")));
+            }
+        }
+        Ok(Self { query, key: RequestKey::parse(headers)? })
+    }
+
+    pub(super) fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
+    /// Claims the idempotency key, if there is one.
+    pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
+        Some(hosted.claim(&self.key.as_ref()?.key).await)
+    }
+
+    fn messages<'a>(&'a self, part: Part<'a>) -> impl Iterator<Item = Message<'a>> + Clone {
+        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
+        messages(part).map(move |message| {
+            let message = key.as_ref().map_or(message, |text| message.key(text));
+            let message = kind.as_ref().map_or(message, |text| message.kind(text));
+            let message = correlation.as_ref().map_or(message, |text| message.correlation(text));
+            causation.as_ref().map_or(message, |text| message.causation(text))
+        })
+    }
+
+    /// Refuses the events of a whole request if their idempotency key was used for others.
+    pub(super) fn check(&self, hosted: &Hosted, events: &Events) -> Result<(), Failure> {
+        let Some(key) = &self.key else { return Ok(()) };
+        let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part));
+        Ok(hosted.pipeline.stream().publisher().check_key(key.cover(0, events.len())?, messages)?)
+    }
+
+    /// Publishes events in parts of `max_events`, and adds each to `sent`. `before` events of the request
+    /// came before them, and `next` follows, or with `None` the end of the request. The caller holds the
+    /// [claim](Self::claim).
+    pub(super) async fn publish(
+        &self,
+        hosted: &Hosted,
+        (events, max_events): (&Events, usize),
+        (mut before, next): (u64, Option<Next>),
+        sent: &mut Vec<Sent>,
+    ) -> Result<(), Failure> {
+        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
+        let has_fields = [key, kind, correlation, causation].into_iter().any(Option::is_some);
+        let key = self.key.as_ref().map(|key| key.cover(before, events.len())).transpose()?;
+        let end = before + events.len() as u64;
+        for part in events.parts(max_events) {
+            let next = if before + (part.len() as u64) < end { Some(Next::Event) } else { next };
+            let key = key.map(|key| next.map_or(key, |next| key.followed_by(next)).after(before as u32));
+            let receipt = if has_fields {
+                hosted.publish(key, self.messages(part)).await?
+            } else {
+                hosted.publish(key, messages(part)).await?
+            };
+            before += part.len() as u64;
+            sent.push((receipt, part.len() as u64));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! Where a reader resumes, and whether that is still the pipeline that it has read.
+//!
+//! A pipeline that is deleted and created again counts from 0 again. So a reader names its last event by
+//! sequence and time, which are the same on every replica and through every change of the definition.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
+use disruptor_api::Code;
+use disruptor_engine::Sequence;
+
+use crate::http::Shared;
+use crate::http::forward::{Caller, Leader};
+use crate::http::headers::LAST_EVENT_ID;
+use crate::http::problem::Failure;
+use crate::pipelines::Hosted;
+
+/// The last event that a reader has: `41@2026-12-20T21:39:00.123456789Z`, or `41` if its time isn't known.
+/// Before the first event, it is `-1`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LastEvent {
+    pub(super) sequence: Sequence,
+    pub(super) time: Option<SystemTime>,
+}
+
+impl FromStr for LastEvent {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        let parse = || {
+            let (sequence, time) = match text.split_once('@') {
+                Some((sequence, time)) => (sequence, Some(humantime::parse_rfc3339(time).ok()?)),
+                None => (text, None),
+            };
+            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time })
+        };
+        parse().ok_or_else(|| {
+            Failure::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
+                .code(Code::InvalidParameter)
+                .help("take both from the event, such as 41@2026-12-20T21:39:00.123456789Z")
+        })
+    }
+}
+
+impl fmt::Display for LastEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.sequence)?;
+        self.time.map_or(Ok(()), |time| write!(f, "@{}", humantime::format_rfc3339_nanos(time)))
+    }
+}
+
+impl LastEvent {
+    pub(super) fn to_header(self) -> HeaderValue {
+        HeaderValue::try_from(self.to_string()).expect("it is ASCII")
+    }
+
+    /// Refuses a reader whose last event isn't one of this pipeline.
+    pub(super) async fn verify(
+        self,
+        app: &Shared,
+        (name, hosted): (&str, &Hosted),
+        caller: Caller,
+        headers: &HeaderMap,
+    ) -> Result<(), Failure> {
+        let stream = hosted.pipeline.stream();
+        let is_other = if self.sequence < stream.committed() {
+            self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
+        } else if let Some(leader) = Leader::find(app, name, headers).await? {
+            // This replica may only be behind the one that the reader comes from.
+            let request =
+                Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
+            let mut request = request.expect("the name is that of a pipeline");
+            request.headers_mut().clone_from(headers);
+            request.headers_mut().insert(LAST_EVENT_ID, self.to_header());
+            let status = leader.forward(app, caller, request).await?.status();
+            if status.is_server_error() {
+                return Err(Failure::later(format!("the leader can't confirm event {}", self.sequence)));
+            }
+            status == StatusCode::GONE
+        } else if self.sequence < stream.next_sequence() {
+            return Err(Failure::later(format!("event {} isn't committed here yet", self.sequence)));
+        } else {
+            true
+        };
+        if !is_other {
+            return Ok(());
+        }
+        let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {self}");
+        Err(Failure::new(StatusCode::GONE, detail)
+            .code(Code::PipelineReplaced)
+            .help("read the new pipeline from its first event"))
+    }
+}

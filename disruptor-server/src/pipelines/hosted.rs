@@ -1,0 +1,153 @@
+//! A pipeline with what its clients share.
+
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_engine::{IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start};
+
+use crate::letters::Settled;
+use crate::pipeline::Pipeline;
+use crate::util::lock;
+
+/// The longest time that a request waits for room in a full ring.
+const FULL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a request retries while the ring is full or its key is claimed.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The number of publishers that a pipeline keeps for later requests.
+const MAX_IDLE_PUBLISHERS: usize = 64;
+
+/// A pipeline that clients can use.
+#[derive(Debug)]
+pub(crate) struct Hosted {
+    pub(crate) pipeline: Pipeline,
+    pub(crate) settled: Settled,
+    pub(crate) deletion: Deletion,
+    publishers: Mutex<Vec<Publisher>>,
+    /// The hashes of the idempotency keys with a [`Claim`].
+    claimed: Mutex<HashSet<u64>>,
+    /// The last result of [`time_of`](Self::time_of): the followers of a quiet pipeline all ask for the same.
+    last_time: Mutex<Option<(Sequence, SystemTime)>>,
+}
+
+impl Hosted {
+    pub(super) fn new(pipeline: Pipeline) -> Self {
+        Self {
+            settled: Settled::new(pipeline.stream()),
+            pipeline,
+            deletion: Deletion::default(),
+            publishers: Mutex::default(),
+            claimed: Mutex::default(),
+            last_time: Mutex::default(),
+        }
+    }
+
+    pub(super) fn drop_publishers(&self) {
+        lock(&self.publishers).clear();
+    }
+
+    fn try_publish<'a>(
+        &self,
+        key: Option<IdempotencyKey<'_>>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+    ) -> Result<Receipt, PublishError> {
+        let kept = lock(&self.publishers).pop();
+        let mut publisher = kept.unwrap_or_else(|| self.pipeline.stream().publisher());
+        let published = match key {
+            Some(key) => publisher.try_publish_once(key, messages),
+            None => publisher.try_publish_batch(messages),
+        };
+        let mut publishers = lock(&self.publishers);
+        if publishers.len() < MAX_IDLE_PUBLISHERS {
+            publishers.push(publisher);
+        }
+        published
+    }
+
+    /// Publishes events with consecutive sequences. If the ring is full, this waits until there is room.
+    pub(crate) async fn publish<'a>(
+        &self,
+        key: Option<IdempotencyKey<'_>>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+    ) -> Result<Receipt, PublishError> {
+        let mut deadline = None;
+        loop {
+            match self.try_publish(key, messages.clone()) {
+                Err(PublishError::Full)
+                    if Instant::now() < *deadline.get_or_insert_with(|| Instant::now() + FULL_TIMEOUT) =>
+                {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                published => return published,
+            }
+        }
+    }
+
+    /// Waits until no other request publishes with this idempotency key, and keeps the others waiting.
+    pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
+        loop {
+            {
+                let mut claimed = lock(&self.claimed);
+                let hash = claimed.hasher().hash_one(key);
+                if claimed.insert(hash) {
+                    return Claim { hosted: self, hash };
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the time of a committed event, unless retention has removed it.
+    pub(crate) fn time_of(&self, sequence: Sequence) -> Option<SystemTime> {
+        let stream = self.pipeline.stream();
+        if !(0..stream.committed()).contains(&sequence) {
+            return None;
+        }
+        if let Some((_, time)) = lock(&self.last_time).filter(|(last, _)| *last == sequence) {
+            return Some(time);
+        }
+        // The newest segment has no index, so this may read all of it.
+        let time = tokio::task::block_in_place(|| {
+            let mut consumer = stream.consumer(Start::At(sequence));
+            let event = consumer.try_next().ok()??;
+            (event.sequence == sequence).then(|| event.time())
+        })?;
+        *lock(&self.last_time) = Some((sequence, time));
+        Some(time)
+    }
+}
+
+/// The sole use of an idempotency key in a pipeline. A request to several pipelines checks all before it
+/// publishes to any, and no other request may take the key in between.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    hosted: &'a Hosted,
+    hash: u64,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        lock(&self.hosted.claimed).remove(&self.hash);
+    }
+}
+
+/// Tells readers that their stream was closed for a deletion, without keeping the pipeline open.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Deletion(Arc<AtomicBool>);
+
+impl Deletion {
+    /// Call this before the stream is closed.
+    pub(crate) fn begin(&self) {
+        // Relaxed: closing the stream orders this before a reader's check.
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        // Relaxed: as in `begin`.
+        self.0.load(Ordering::Relaxed)
+    }
+}
