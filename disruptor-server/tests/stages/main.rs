@@ -3,6 +3,7 @@
 mod custom;
 mod exec;
 mod file;
+mod filter;
 mod inputs;
 mod nats;
 mod route;

@@ -1,0 +1,29 @@
+//! Filters and maps in a row. The language itself is tested in `disruptor-filter`.
+
+use super::*;
+
+#[test]
+fn readers_see_what_each_stage_saw() {
+    within("readers see what each stage saw", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        // NaN becomes null between two stages. A reader that kept it would drop the event at `check`.
+        let text = "name: orders\nflow: < hide -> check -> label -> save >\nstages:\n  \
+                    hide: {map: 'del(.row[1], .row[2], .user.card) | .meta.rate = nan'}\n  \
+                    check: {filter: '.meta.rate == null'}\n  \
+                    label: {map: '.meta = [$sequence, $key, $time > 0]'}\n  save: {file: {}}\n";
+        let pipeline = create(scratch.path(), text, &StageKinds::default());
+        publish(&pipeline, [r#"{"row": [0, 1, 2, 3]}"#, r#"{"row": []}"#].map(str::to_owned));
+        settle(&pipeline);
+        let expected = [r#"{"row":[0,3],"meta":[0,null,true]}"#, r#"{"row":[],"meta":[1,null,true]}"#];
+        let mut reader = pipeline.reader(Some("label"), Start::First).expect("a stage");
+        let saved = lines(&scratch.path().join("files/save"));
+        assert_eq!(saved.len(), expected.len());
+        for (line, expected) in saved.iter().zip(expected) {
+            assert!(line.contains(expected), "{line}");
+            assert_eq!(
+                reader.try_next().expect("readable").expect("an event").payload(),
+                expected.as_bytes()
+            );
+        }
+    });
+}
