@@ -107,7 +107,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       target.status = 503;
       await server.publish("orders", { quantity: 1 }, { quantity: 2 });
       const alert = await tab.see("#alerts li", "notify can't get past event 0: the target answered 503");
-      assert.match(alert, /since \d\d:\d\d \(\d+ s\)See whether http:\S+ works/);
+      assert.match(alert, /since \d\d:\d\d \(\d+ s\)Check that http:\S+ works/);
       await tab.see("#pipelines tr", "notify makes no progress");
       assert.match(await tab.page.title(), /^\(\d\) /);
       await tab.click("#alerts a", "Show event 0");
