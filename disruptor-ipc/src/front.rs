@@ -133,7 +133,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The format version of new files. Increment it whenever their layout, the layout of the runtime's
-    /// words, or the meaning of their locks changes. `docs/library/processes.md` lists the versions.
+    /// words, or the meaning of their locks changes. `docs/reference/formats.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
             Self::Ring => 2,

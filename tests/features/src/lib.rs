@@ -1,13 +1,14 @@
 //! The optional features `async` (on tokio), `prometheus`, `serde` and `tracing`, and the examples of the
-//! pages on configuration and operations.
+//! pages on configuration and observing.
 #![cfg(any(test, doctest))]
 #![forbid(unsafe_code)]
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/operating/configuration.md")]
 mod configuration {}
-#[doc = include_str!("../../../docs/operating/operations.md")]
-mod operations {}
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/library/observing.md")]
+mod observing {}
 
 #[cfg(test)]
 #[path = "../../common/mod.rs"]

@@ -1,6 +1,6 @@
 //! Tests the examples in `docs`: `cargo test --doc -p pages`.
 //!
-//! The page on operations needs features; `tests/features` tests it.
+//! `docs/library/observing.md` needs features; `tests/features` tests it.
 #![cfg(doctest)]
 
 #[doc = include_str!("../../../docs/library/agents.md")]
