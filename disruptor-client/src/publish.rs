@@ -1,5 +1,6 @@
 //! Publishing, with the key that makes a repeated request safe.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::OnceLock;
@@ -183,7 +184,7 @@ impl Message<'_> {
     ///
     /// # Errors
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
-    pub fn publish_lines(&self, mut lines: &[u8]) -> Result<Published, Error> {
+    pub fn publish_lines(&self, lines: &[u8]) -> Result<Published, Error> {
         const MEDIA: &str = "application/x-ndjson";
         let events = lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
         let fits_key = events.take(MAX_REQUEST_EVENTS as usize + 1).count() <= MAX_REQUEST_EVENTS as usize;
@@ -192,9 +193,9 @@ impl Message<'_> {
             return self.send(MEDIA, lines, Some(&id), true);
         }
         let settings = &self.pipeline.client.http.settings;
-        let (mut patience, mut stored, mut dropped) = (Patience::default(), 0, 0);
+        let (mut patience, mut stored, mut lines) = (Patience::default(), 0, Cow::Borrowed(lines));
         loop {
-            let error = match self.send(MEDIA, lines, None, false) {
+            let error = match self.send(MEDIA, &lines, None, false) {
                 Ok(published) => {
                     return Ok(build!(Published { events: published.events + stored, ..published }));
                 }
@@ -203,11 +204,13 @@ impl Message<'_> {
             let can_repeat = error.is_without_effect() && error.is_temporary();
             if can_repeat {
                 let new = error.stored();
-                let (end, count) = end_of_events(lines, new);
-                (lines, dropped, stored) = (&lines[end..], dropped + count, stored + new);
+                // Blank lines replace the stored ones, so that an error names the line of the whole text.
+                let (end, count) = end_of_events(&lines, new);
+                lines.to_mut().splice(..end, std::iter::repeat_n(b'\n', count as usize));
+                stored += new;
                 patience.wait(settings, error).map_err(|error| error.after(stored - new))?;
             } else {
-                return Err(error.after(stored).after_lines(dropped));
+                return Err(error.after(stored));
             }
         }
     }

@@ -151,3 +151,17 @@ fn cluster_commands_go_to_the_given_server_and_not_to_a_remembered_leader() {
     assert_eq!(standby.pipeline("a").promote().expect("promoted").node, "standby");
     assert_eq!(at_leader.lock().expect("no panic").len(), 1);
 }
+
+#[test]
+fn an_error_after_a_partly_stored_request_names_the_line_of_the_whole_text() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (_server, real) = orders(scratch.path());
+    let busy = json!({"status": 503, "detail": "busy", "stored": 2});
+    let redirect =
+        format!("307 Temporary Redirect\r\nLocation: {}/api/v1/disruptor/orders/events", real.url());
+    let (mock, _) = mock(vec![("503 Service Unavailable".into(), busy), (redirect, Value::Null)]);
+    let orders = Client::builder(mock.url()).keys(false).build().expect("a URL").pipeline("orders");
+    let error = orders.message().publish_lines(b"1\n\n2\n3\n{\n").expect_err("not JSON");
+    assert!(error.stored() == 3 && error.text().starts_with("line 5,"), "{error:?}");
+    assert_eq!(real.pipeline("orders").get().expect("details").next, 1);
+}
