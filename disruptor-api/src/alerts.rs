@@ -142,10 +142,17 @@ pub struct AlertOverrides {
     pub stuck: Option<f64>,
     /// Warns of a stage that is more than this many events behind.
     #[cfg_attr(feature = "utoipa", param(required = false, value_type = i64, minimum = 0))]
+    #[serde(deserialize_with = "int64")]
     pub backlog: Option<u64>,
     /// Warns of a stage that gets events later than this many seconds after their publication.
     #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
     pub latency: Option<f64>,
+}
+
+/// Refuses what the API's description, which has only signed numbers, doesn't allow.
+fn int64<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let number = Option::<i64>::deserialize(deserializer)?.map(u64::try_from).transpose();
+    number.map_err(|_| serde::de::Error::custom("the number can't be negative"))
 }
 
 /// Prints as on the wire: `critical`.

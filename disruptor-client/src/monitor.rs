@@ -28,7 +28,7 @@ impl Client {
     pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview, Error> {
         self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
             ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
-            ("backlog", overrides.backlog.map(|events| events.to_string())),
+            ("backlog", overrides.backlog.map(|events| events.min(i64::MAX as u64).to_string())),
             ("latency", overrides.latency.map(|seconds| seconds.to_string())),
         ]))
     }

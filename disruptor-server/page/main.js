@@ -69,7 +69,9 @@ async function refresh() {
   clearTimeout(timer);
   try {
     const [{ alerts, pipelines }, cluster] = await Promise.all([readOverview(), readCluster()]);
-    for (const { name, events, stages } of pipelines) {
+    // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
+    const open = pipelines.filter(({ state, events }) => state !== "unavailable" || events > 0);
+    for (const { name, events, stages } of open) {
       rates.next(name, events);
       for (const stage of stages) {
         rates.next(`${name}/${stage.name}`, stage.position);

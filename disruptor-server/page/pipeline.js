@@ -265,7 +265,7 @@ function showFigures(pipeline, alerts, rates) {
       stage.last_error ?? "",
     ];
     texts.forEach((text, cell) => setText(/** @type {Element} */ (row.children[cell + 1]), text));
-    row.children[2]?.classList.toggle("critical", alert !== undefined);
+    row.children[2]?.classList.toggle("critical", alert !== undefined && stage.waiting > 0);
     row.children[5]?.classList.toggle("warning", stage.failed > 0);
   });
 }

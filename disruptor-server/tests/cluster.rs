@@ -622,3 +622,19 @@ fn a_replicated_pipeline_needs_a_cluster() {
     assert_eq!(missing["help"], "start it with `disruptor serve --cluster`");
     server.stop(Duration::from_secs(30)).expect("stopped");
 }
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
+    within("servers of a cluster start, stop and are dropped inside a runtime", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let nats = Nats::start(scratch.path());
+        tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
+            let (first, gossip) = start(&nats, scratch.path(), "a", None);
+            let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+            wait(second.address(), |cluster| cluster["members"].as_array().is_some_and(|all| all.len() == 2));
+            first.stop_async(Duration::from_secs(60)).await.expect("stopped");
+            drop(second);
+        });
+    });
+}

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use disruptor_client::api::{Alert, AlertKind, AlertLevel, Overview, PipelineStatus};
+use disruptor_client::api::{Alert, AlertKind, AlertLevel, Overview, PipelineState, PipelineStatus};
 use serde_json::{Value, json};
 
 use crate::output::plain;
@@ -106,6 +106,8 @@ impl Pipeline {
     fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
         let rate =
             |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
+        // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
+        let last = last.filter(|last| last.state != PipelineState::Unavailable);
         let mut stages = vec![];
         for stage in &status.stages {
             let last = last.and_then(|last| last.stages.iter().find(|last| last.name == stage.name));

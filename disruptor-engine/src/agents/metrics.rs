@@ -27,10 +27,16 @@ impl<M: MessageType> Engine<M> {
     /// Returns everything that can be seen of the engine. With the feature `serde`, it can be serialised.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
-        let (messages, free_slots, unavailable) = match &self.backend {
-            Backend::Memory(ring) => (ring.monitor.published(), Some(ring.monitor.free_slots()), None),
-            Backend::Durable(stream, _) => (stream.committed(), None, stream.unavailable()),
+        let (free_slots, unavailable) = match &self.backend {
+            Backend::Memory(ring) => (Some(ring.monitor.free_slots()), None),
+            Backend::Durable(stream, _) => (None, stream.unavailable()),
         };
-        Metrics { messages, free_slots, unavailable, agents: self.agents(), process: ProcessUsage::now() }
+        Metrics {
+            messages: self.published(),
+            free_slots,
+            unavailable,
+            agents: self.agents(),
+            process: ProcessUsage::now(),
+        }
     }
 }

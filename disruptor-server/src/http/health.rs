@@ -115,7 +115,7 @@ pub(super) async fn metrics(State(app): State<Shared>) -> Response {
     text_response(app.observer.metrics(HttpMetrics {
         uptime: app.started.elapsed(),
         refused_connections: counters.refused_connections.load(Ordering::Relaxed),
-        responses: counters.answers.each_ref().map(|count| count.load(Ordering::Relaxed)),
+        responses: std::array::from_fn(|digit| counters.answers[digit].load(Ordering::Relaxed)),
     }))
 }
 

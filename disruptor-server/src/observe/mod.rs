@@ -154,6 +154,8 @@ impl Observer {
         if *overrides != AlertOverrides::default() {
             alerts = rules.judge(&observed, overrides, now);
         }
+        // A replica that is closed for a handover has nothing to show.
+        observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let pipelines = observed.samples.into_iter().map(|sample| sample.status).collect();
         build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines })
     }

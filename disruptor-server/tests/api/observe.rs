@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use disruptor_engine::{AgentOptions, AlertLimits, Context, Control, Engine};
+use disruptor_engine::{AgentOptions, AlertLimits, BoxError, Context, Control, Engine};
 use disruptor_pipeline::disruptor;
-use disruptor_server::pipeline::{Event, Verdict};
+use disruptor_server::pipeline::{Event, Stage, Verdict};
 use disruptor_server::{Builder, Server};
 use progress::until;
 use serde_json::{Value, json};
@@ -80,6 +80,7 @@ fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
     until("each first stage is critical", || alerts(address, "stuck=0.01") == stalled);
     assert_eq!(alerts(address, "backlog=0&stuck=1000").len(), 6);
     get(address, "/api/v1/overview?stuk=1").expect(400);
+    get(address, "/api/v1/overview?backlog=-1").expect(400);
     gate.wait();
 
     for (name, source) in [("orders", "served"), ("agents", "agents"), ("ticks", "monitor")] {
@@ -148,6 +149,40 @@ fn a_failed_pipeline_is_critical_until_its_next_run_replaces_it() {
     let (_producer, running) = spawn();
     server.monitor("ticks", running.monitor()).expect("replaced");
     assert_eq!(alerts(server.address(), ""), [""; 0]);
+}
+
+#[test]
+fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
+    struct Forgetful;
+
+    impl Stage for Forgetful {
+        fn handle(&mut self, _: &Event<'_>) -> Result<Verdict, BoxError> {
+            Ok(Verdict::Pass)
+        }
+
+        fn save(&self) -> Option<Vec<u8>> {
+            Some(vec![1])
+        }
+
+        fn load(&mut self, _: &[u8]) -> Result<(), BoxError> {
+            Err("unknown format".into())
+        }
+    }
+
+    let scratch = tempfile::tempdir().expect("a directory");
+    let start = || builder(&scratch).stage("sum", || Forgetful).start().expect("started");
+    let server = start();
+    curl(server.address(), "/api/v1/disruptor", r#"{"name": "orders", "flow": "< journal -> sum >"}"#)
+        .expect(201);
+    curl(server.address(), &format!("{EVENTS}?until=sum"), "1").expect(200);
+    server.stop(Duration::from_secs(60)).expect("stopped");
+
+    let server = start();
+    until("it has halted", || alerts(server.address(), "") == ["critical halted orders/sum"]);
+    until("that is exported", || {
+        metric(server.address(), r#"stage_halted{pipeline="orders",stage="sum"}"#) == Some(1.0)
+    });
+    until("the cause is named", || get(server.address(), "/api/v1/alerts").text().contains("unknown format"));
 }
 
 #[test]

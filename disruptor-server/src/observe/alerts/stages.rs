@@ -55,7 +55,11 @@ impl Stage<'_> {
                 (AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
             }
             // Restarts and errors.
-            _ => (AlertKind::Failing, format!("{name} keeps failing{}", self.error()), self.remedy()),
+            _ => (
+                AlertKind::Failing,
+                format!("{name} keeps failing{}", self.error()),
+                format!("{} Events that keep failing may be given up on.", self.remedy()),
+            ),
         };
         let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
         let mut finding = Finding::new(level, kind, text, help);
