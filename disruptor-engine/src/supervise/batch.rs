@@ -82,7 +82,7 @@ impl<T: Task> Supervisor<T> {
                     match taken {
                         Taken::Passed => counts.passed += 1,
                         Taken::Skipped => counts.filtered += 1,
-                        Taken::Stopped => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
+                        Taken::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
                         // Downstream consumers may already have what a replay rejects.
                         Taken::Rejected(_) if sequence < position => {}
                         Taken::Rejected(reason) => {

@@ -16,7 +16,7 @@ pub enum Taken {
     /// Downstream consumers get it.
     Passed,
     /// The task's filter drops it. Nothing is stored: downstream tasks apply the same filter again.
-    Stopped,
+    Filtered,
     /// It is withheld from downstream consumers, and the reason is stored.
     Rejected(String),
     /// It isn't meant for this task, and takes no room in the batch.

@@ -48,7 +48,7 @@ impl Task for Sender {
 
     fn take(&mut self, event: Event<'_>, _: bool) -> Result<Taken, Failure> {
         match event.payload() {
-            b"filter" => return Ok(Taken::Stopped),
+            b"filter" => return Ok(Taken::Filtered),
             b"reject" => return Ok(Taken::Rejected("asked for".to_owned())),
             [b'!', ..] => return Err(Failure::Event("asked for".to_owned())),
             _ => self.1.push(event.sequence),

@@ -57,7 +57,7 @@ impl Handler for Pure {
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.view.pass(event) {
             Passage::Passed => Ok(Taken::Passed),
-            Passage::Stopped(_) => Ok(Taken::Stopped),
+            Passage::Stopped(_) => Ok(Taken::Filtered),
             Passage::Failed(_, reason) => Err(Failure::Event(reason)),
         }
     }
