@@ -130,7 +130,7 @@ impl Checker {
 
 fn check_word(word: &str) -> Checked {
     match word.as_bytes() {
-        [..0x80, ..] if read(word).is_some() => Ok(()),
+        [0..=0x7f, ..] if read(word).is_some() => Ok(()),
         [b't' | b'f', ..] | [b'n', b'u', ..] => Err("Invalid literal"),
         [b'\'', ..] => Err("Invalid string literal; expected \", but got '"),
         _ => Err("Invalid numeric literal"),
