@@ -101,6 +101,7 @@ pub enum AlertReason {
 
 /// What the rules need to know about an agent or a stage at one moment.
 #[derive(Clone, Copy, Debug, Default)]
+#[doc(hidden)]
 pub struct Reading {
     /// It has handled every event below this sequence.
     pub position: u64,
@@ -144,6 +145,7 @@ impl From<&Status> for Reading {
 
 /// A limit that is exceeded.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(hidden)]
 pub struct Violation {
     /// Which one.
     pub reason: AlertReason,
@@ -155,6 +157,7 @@ pub struct Violation {
 
 /// How a backlog has changed over the last half minute, in events per second.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[doc(hidden)]
 pub struct Trend {
     /// How fast the consumer has worked.
     pub speed: f64,
