@@ -1,8 +1,7 @@
 //! Requests from tokio's tasks, which a stage answers: `cargo run -p features --example request_response`.
 //!
-//! The stage fails at the fourth request. All clients learn of it, although they keep the producer alive. A
-//! pipeline that ends drops the events that no stage will handle, and with each event the sender of its
-//! answer.
+//! The stage fails at the fourth request. All clients find out, although they keep the producer alive: a
+//! stopped pipeline drops its unhandled events, and with them the senders for their responses.
 
 use disruptor_pipeline::disruptor;
 use tokio::sync::oneshot;
@@ -23,7 +22,7 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
             if sequence == 3 {
                 return Err("no more today");
             }
-            // The client may be gone, and then needs no answer.
+            // The client may be gone, in which case it needs no response.
             let _ = reply.take().map(|reply| reply.send(amount / 10));
             Ok(())
         };

@@ -1,5 +1,5 @@
-//! A gateway over UDP: it receives datagrams into the slots of the ring, parses them in one stage and handles
-//! them in the next. An empty datagram ends it. As an example it sends itself orders.
+//! A UDP gateway: it receives datagrams directly into the ring's slots, parses them in one stage and handles
+//! them in the next. An empty datagram stops it. For the demonstration, it sends orders to itself.
 
 use std::net::UdpSocket;
 use std::{io, thread, time::Duration};
@@ -38,7 +38,7 @@ fn main() -> Result<(), BoxError> {
         < parse -> handle >
     };
     let (received, _) = pipeline.run(|producer| -> Result<(), BoxError> {
-        // This waits for a datagram first, because the ring may get room in the meantime.
+        // Wait for a datagram before claiming a slot, because the ring may free up in the meantime.
         while socket.peek(&mut [0])? > 0 {
             match producer.try_publish(|order| order.length = socket.recv(&mut order.datagram).unwrap_or(0)) {
                 Err(TryPublishError::Full) => {

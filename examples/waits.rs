@@ -20,8 +20,7 @@ use disruptor_pipeline::{Closed, disruptor};
 /// The default number of events in the sparse stream.
 const EVENTS: usize = 4_000;
 const PAUSE: Duration = Duration::from_micros(200);
-/// The pause before an event that comes after an idle time, and how many sparse events there are for each of
-/// them.
+/// The idle period before a rare event, and the number of sparse events per rare event.
 const LONG_PAUSE: Duration = Duration::from_millis(30);
 const SELDOM: usize = 50;
 const IDLE: Duration = Duration::from_secs(1);
@@ -38,7 +37,7 @@ struct Figures {
     /// took.
     after_idle: Duration,
     publish_after_idle: Duration,
-    /// The part of a core's time that the process used: with the sparse stream, and with idle stages only.
+    /// The share of a core's time that the process used: with the sparse stream, and with idle stages only.
     sparse: Share,
     idle: Share,
     /// Events a second.
@@ -132,7 +131,7 @@ impl Figures {
     }
 }
 
-/// A part of a core's time. It is `None` if the system doesn't tell.
+/// A share of a core's time. It is `None` if the OS doesn't report it.
 type Share = Option<f64>;
 
 /// The times of a sparse stream, with one entry for each event.
@@ -143,7 +142,7 @@ struct Latencies {
     publications: Vec<Duration>,
 }
 
-/// Publishes an event after each pause. Returns the times, and the part of a core that the process used.
+/// Publishes an event after each pause. Returns the times, and the share of a core that the process used.
 fn sparse<W: Wait + Clone>(wait: W, events: usize, pause: Duration) -> Result<(Latencies, Share), String> {
     let (mut taken, mut publications) = (Vec::with_capacity(events), Vec::with_capacity(events));
     let pipeline = disruptor! {
@@ -173,14 +172,14 @@ fn sparse<W: Wait + Clone>(wait: W, events: usize, pause: Duration) -> Result<(L
     }
 }
 
-/// Returns the part of a core that stages without events use.
+/// Returns the share of a core that stages without events use.
 fn idle<W: Wait + Clone>(wait: &W) -> Result<Share, String> {
     let idle = (0..IDLE_STAGES).map(|_| {
         let pipeline = disruptor! { event: i64; ring: 8; wait: wait.clone(); work(&*) = |_| {}; < work > };
         pipeline.spawn().map_err(|error| error.to_string())
     });
     let idle = idle.collect::<Result<Vec<_>, _>>()?;
-    // By then the stages wait as they do in the long run.
+    // By then the stages have reached their steady idle state.
     thread::sleep(IDLE / 10);
     let share = share_of_a_core(|| {
         thread::sleep(IDLE);
@@ -220,8 +219,8 @@ fn dense<W: Wait + Clone>(wait: W, events: i64) -> Result<f64, String> {
     }
 }
 
-/// Returns the part of a core's time that the process uses while `busy` runs: 2 for two cores. Returns `None`
-/// if the system doesn't tell.
+/// Returns the share of a core's time that the process uses while `busy` runs: 2 for two cores. Returns
+/// `None` if the OS doesn't report it.
 fn share_of_a_core<E>(busy: impl FnOnce() -> Result<(), E>) -> Result<Share, E> {
     let (begun, before) = (Instant::now(), processor_times());
     busy()?;
@@ -233,8 +232,7 @@ fn share_of_a_core<E>(busy: impl FnOnce() -> Result<(), E>) -> Result<Share, E> 
     }))
 }
 
-/// Returns the processor time of each thread of this process, in nanoseconds, if the system is Linux and
-/// counts it.
+/// Returns the CPU time of each thread of this process, in nanoseconds, if the OS is Linux and counts it.
 fn processor_times() -> Option<HashMap<OsString, u64>> {
     let time = |thread: DirEntry| {
         let times = fs::read_to_string(thread.path().join("schedstat")).ok()?;

@@ -56,7 +56,7 @@ fn counters_include_events_batches_and_batch_sizes() {
     });
 }
 
-/// If no handler sees the end of a batch, a stage divides long batches, so that later stages can begin
+/// If no handler sees the end of a batch, a stage divides long batches, so that downstream stages can begin
 /// earlier. If a handler on its thread does, all available events are one batch.
 #[test]
 fn long_batches_are_divided_if_no_handler_sees_their_end() {

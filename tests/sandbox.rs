@@ -31,8 +31,8 @@ impl Wait for CountedLiteBlocking {
     }
 }
 
-/// Makes the kernel refuse `membarrier` to every thread of this process from now on. Returns false if the
-/// system doesn't allow that.
+/// Makes the kernel refuse `membarrier` to every thread of this process from now on. Returns false if the OS
+/// doesn't allow that.
 fn refuse_membarrier() -> bool {
     let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
     let load = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;

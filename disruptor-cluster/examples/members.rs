@@ -1,12 +1,12 @@
-//! Nodes that find each other and say what they run. Start two or more, each in a terminal of its own:
+//! Nodes that discover each other and report what they run. Start two or more, each in its own terminal:
 //!
 //! ```text
 //! cargo run -p disruptor-cluster --example members -- first 127.0.0.1:7001
 //! cargo run -p disruptor-cluster --example members -- second 127.0.0.1:7002 127.0.0.1:7001
 //! ```
 //!
-//! The third argument is a node to join. Enter ends a node properly, and Ctrl-C is a crash: see how the other
-//! node tells them apart. To use it between machines, set the same `CLUSTER_SECRET` on each.
+//! The third argument is a node to join. Enter makes a node leave gracefully, and Ctrl-C simulates a crash:
+//! watch how the other node reports each. To run on several machines, set the same `CLUSTER_SECRET` on all.
 
 use std::io;
 use std::thread;

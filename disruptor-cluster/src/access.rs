@@ -22,8 +22,8 @@ pub struct Access {
     pub credentials_file: Option<PathBuf>,
     /// The seed of a user's nkey (`SU…`).
     pub nkey_file: Option<PathBuf>,
-    /// The authorities that sign the certificates of the NATS servers, in PEM format, instead of those of the
-    /// system. With it, the node insists on TLS.
+    /// The CA certificates for the NATS servers, in PEM format. They replace the OS's trust store, and make
+    /// TLS mandatory.
     pub ca_file: Option<PathBuf>,
     /// The node's own certificate, in PEM format, for servers that verify their clients.
     pub certificate_file: Option<PathBuf>,
@@ -31,7 +31,7 @@ pub struct Access {
     pub key_file: Option<PathBuf>,
 }
 
-/// Returns the address of a NATS server as it can be shown: `nats://***@10.0.0.1:4222`.
+/// Returns the URL of a NATS server with its credentials masked: `nats://***@10.0.0.1:4222`.
 #[must_use]
 pub fn hide_login(address: &str) -> String {
     match split(address) {
@@ -40,8 +40,8 @@ pub fn hide_login(address: &str) -> String {
     }
 }
 
-/// Returns the scheme with its `://`, the login, and the rest. Unlike a parser of URLs, this allows `/`, `#`
-/// and `@` in passwords, which would otherwise end up in a host's name and so in errors.
+/// Returns the scheme with its `://`, the login, and the rest. Unlike a URL parser, this allows `/`, `#` and
+/// `@` in passwords, which would otherwise end up in the host name and leak into errors.
 fn split(address: &str) -> (&str, Option<&str>, &str) {
     let is_scheme = |end: &usize| address[..*end].bytes().all(|byte| byte.is_ascii_alphabetic());
     let (scheme, rest) = address.split_at(address.find("://").filter(is_scheme).map_or(0, |end| end + 3));
@@ -52,8 +52,8 @@ fn split(address: &str) -> (&str, Option<&str>, &str) {
 }
 
 impl Access {
-    /// Returns the addresses without their logins, and options that log in. The client itself ignores a login
-    /// in an address.
+    /// Returns the URLs without their credentials, and connect options with them. The NATS client ignores
+    /// credentials in a URL.
     pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
         let (mut servers, mut first_login) = (Vec::new(), None);
         for address in addresses {
@@ -89,7 +89,7 @@ impl Access {
             }
             (None, None, Some(path), None) => {
                 let file = File("read `nats_credentials_file`", path, "name a `.creds` file of `nsc`");
-                // The client's parser needs the last line end.
+                // The client's parser needs a trailing newline.
                 options.credentials(&(file.read()? + "\n")).map_err(|error| file.error(error))
             }
             (None, None, None, Some(path)) => {
@@ -108,7 +108,8 @@ impl Access {
         }
     }
 
-    /// The client could read these files itself, but not with a BOM, and it wouldn't say which one is wrong.
+    /// The client could read these files itself, but it fails on a BOM, and doesn't report which file is
+    /// wrong.
     fn tls(&self) -> Result<ClientConfig, Error> {
         const PEM: &str = "name a file in PEM format";
         let mut roots = RootCertStore::empty();
@@ -143,7 +144,7 @@ impl Access {
     }
 }
 
-/// A file that a setting names: the action for errors, the path, and the remedy.
+/// A file named in the settings: the action (for error messages), the path, and a hint.
 struct File<'a>(&'static str, &'a Path, &'static str);
 
 impl File<'_> {
@@ -151,7 +152,7 @@ impl File<'_> {
         Error::Refused { action: self.0, reason: format!("{}: {error}", self.1.display()), remedy: self.2 }
     }
 
-    /// Returns the text without what editors add to it.
+    /// Returns the file's text without a BOM or surrounding whitespace.
     fn read(&self) -> Result<String, Error> {
         let text = std::fs::read_to_string(self.1).map_err(|error| self.error(error))?;
         let text = text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n");

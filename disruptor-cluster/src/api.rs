@@ -12,7 +12,7 @@ use crate::{Cluster, Error};
 const ENABLE: &str = "start nats-server with `--jetstream`, and give the account `jetstream: enabled`";
 
 impl Cluster {
-    /// Sends a request. The inner error is JetStream's response, for callers that expect some.
+    /// Sends a request. The inner error is JetStream's error response, for callers that expect certain ones.
     pub(crate) async fn call_api<T: DeserializeOwned>(
         &self,
         action: &'static str,
@@ -46,7 +46,7 @@ impl Cluster {
     }
 }
 
-/// Tells what passes from what needs an operator.
+/// Separates transient errors from those that need an operator.
 pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
     let reason = error.to_string();
     match error.error_code() {
@@ -55,7 +55,7 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         | ErrorCode::INSUFFICIENT_RESOURCES
         | ErrorCode::MAXIMUM_STREAMS_LIMIT
         | ErrorCode::STREAM_MAX_STREAM_BYTES_EXCEEDED => Error::NoRoom { action, reason },
-        // A cluster has one code for full servers and for missing ones.
+        // A cluster uses the same code for full servers and for missing servers.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
         ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
             let remedy = "start all NATS servers, or set `server.cluster.replicas` to what NATS allows";

@@ -1,4 +1,4 @@
-//! Blocking calls that work on any thread, also on one of the program's own tokio runtime.
+//! Blocking calls that work on any thread, including those of the application's tokio runtime.
 
 use std::panic::resume_unwind;
 use std::thread;
@@ -6,7 +6,7 @@ use std::thread;
 use tokio::runtime::Handle;
 
 /// Calls a function that starts, blocks on or drops a tokio runtime. Tokio panics if that happens inside
-/// another runtime, so there the call moves to a thread of its own, and this one waits for it.
+/// another runtime, so in that case the call runs on a separate thread while the caller waits.
 #[doc(hidden)]
 pub fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
     if Handle::try_current().is_err() {

@@ -15,21 +15,21 @@ use crate::blocking::outside_runtime;
 use crate::list::List;
 use crate::{Access, Error, Settings};
 
-/// The time in which JetStream answers.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for JetStream requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest pause before another attempt to connect.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// The maximum delay between attempts to connect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// The first pause before a node looks again whether its nearest server is back, and the last one.
-const RETURN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+/// The initial and maximum delay between checks of whether the nearest server is back.
+const NEAREST_SERVER_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
-/// How often a node without a connection asks the servers why.
+/// How often a disconnected node probes the servers to find the cause.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's connection to the NATS servers, which replicated streams share.
 ///
-/// It has a tokio runtime of its own. Its methods block, and may be called on any thread, also inside another
+/// It has its own tokio runtime. Its methods block, and may be called on any thread, even inside another
 /// runtime.
 #[derive(Debug)]
 pub struct Cluster {
@@ -40,32 +40,32 @@ pub struct Cluster {
     link: Arc<Mutex<Link>>,
     /// The list of pipelines as it was last read.
     pub(crate) last_list: Mutex<Option<List>>,
-    /// Ends last: the connection uses it.
+    /// Dropped last, because the connection uses it.
     runtime: Option<Runtime>,
 }
 
-/// What the node has found out about its connection.
+/// The state of the connection, for diagnostics.
 #[derive(Debug, Default)]
 struct Link {
-    /// The name of the server with the first address.
+    /// The name of the server at the first URL in the settings.
     nearest: Option<String>,
-    /// Why there is no connection, with a remedy if waiting doesn't help.
+    /// Why there is no connection, with a hint if the cause is permanent.
     fault: Option<(String, Option<&'static str>)>,
-    /// The last complaint about a subject that the user may not use. Such requests get no answer.
+    /// The last permission violation that NATS reported. Such requests get no response.
     denial: Option<(String, Instant)>,
 }
 
 impl Cluster {
-    /// Connects to the NATS servers. If none answers now, this tries again in the background.
+    /// Connects to the NATS servers. If none responds, this keeps retrying in the background.
     ///
     /// # Errors
-    /// Returns [`Error::Setting`] if a setting is wrong, [`Error::Nats`] if an address is, and
-    /// [`Error::Thread`] if the system can't start a thread.
+    /// Returns [`Error::Setting`] for an invalid setting, [`Error::Nats`] for an invalid URL, and
+    /// [`Error::Thread`] if the OS can't start a thread.
     pub fn connect(settings: Settings) -> Result<Arc<Self>, Error> {
         Self::connect_with(settings, &Access::default())
     }
 
-    /// Does what [`connect`](Self::connect) does, with credentials or certificates from files.
+    /// Like [`connect`](Self::connect), with credentials or certificates from files.
     ///
     /// # Errors
     /// As [`connect`](Self::connect), and [`Error::Refused`] if a file can't be used.
@@ -76,7 +76,7 @@ impl Cluster {
     fn start(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
         settings.check()?;
         let (servers, login) = access.options(&settings.servers)?;
-        let login = login.name(&settings.node).connection_timeout(PATIENCE);
+        let login = login.name(&settings.node).connection_timeout(REQUEST_TIMEOUT);
         let link = Arc::<Mutex<Link>>::default();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -89,9 +89,10 @@ impl Cluster {
         let options = login
             .clone()
             .retry_on_initial_connect()
-            // The first server is usually on this machine, so that no other one takes the connection along.
+            // Prefer the first server: it is usually local, so losing another machine doesn't break the
+            // connection.
             .retain_servers_order()
-            .request_timeout(Some(PATIENCE))
+            .request_timeout(Some(REQUEST_TIMEOUT))
             .event_callback(move |event| {
                 match event {
                     Event::Disconnected => disconnects.send_modify(|count| *count += 1),
@@ -102,16 +103,16 @@ impl Cluster {
                 }
                 std::future::ready(())
             })
-            // Two pings without an answer end a connection to a server that is gone.
+            // Two unanswered pings close the connection to a dead server.
             .ping_interval(Duration::from_secs(1))
             .reconnect_delay_callback(|attempts| {
-                (Duration::from_millis(20) * attempts.min(100) as u32).min(LONGEST_PAUSE)
+                (Duration::from_millis(20) * attempts.min(100) as u32).min(MAX_RECONNECT_DELAY)
             });
         let client = runtime
             .block_on(options.connect(servers.clone()))
             .map_err(|error| Error::nats("connect to the NATS servers", error))?;
         let context = runtime.block_on(async {
-            ContextBuilder::new().timeout(PATIENCE).ack_timeout(PATIENCE).build(client.clone())
+            ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT).build(client.clone())
         });
         if let Some(first) = servers.first() {
             runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
@@ -121,7 +122,7 @@ impl Cluster {
         Ok(Arc::new(Self { settings, client, context, disconnects, link, last_list, runtime: Some(runtime) }))
     }
 
-    /// Waits a moment for a connection, if there is none. `action` completes "cannot …" in the error.
+    /// Waits briefly for a connection, if there is none. `action` completes "cannot …" in the error.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] if the login or a certificate is the cause, and otherwise [`Error::Nats`].
@@ -129,9 +130,10 @@ impl Cluster {
         self.block_on(async || self.connected(action).await)
     }
 
-    /// The client would keep a request until it is connected, so one that has failed could still have effect.
+    /// The client queues requests while it is disconnected, so a request that timed out could still take
+    /// effect later.
     pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         while self.client.connection_state() != State::Connected {
             if Instant::now() >= deadline {
                 return Err(match lock(&self.link).fault.clone() {
@@ -145,9 +147,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the error of a request that got no answer.
+    /// Returns the error for a request that got no response.
     pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
-        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * PATIENCE) {
+        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * REQUEST_TIMEOUT) {
             Some((reason, _)) => {
                 let remedy = "let the NATS user publish and subscribe to `disruptor.>`, `$JS.>`, `$KV.>` \
                               and `_INBOX.>`";
@@ -163,15 +165,15 @@ impl Cluster {
         &self.settings
     }
 
-    /// Returns the number of servers that keep each stream. Only a server that has answered tells whether it
-    /// belongs to a cluster, so ask it something first.
+    /// Returns the number of NATS replicas for each stream. Send a request first: whether the server is
+    /// clustered is known only after it has responded.
     pub(crate) fn replicas(&self) -> usize {
         let is_cluster = self.client.server_info().cluster.is_some();
         self.settings.replicas.unwrap_or(if is_cluster { 3 } else { 1 })
     }
 
-    /// Returns the name of the first server in the settings, which is the one on this machine, if it has ever
-    /// answered. The present connection may lead to another one.
+    /// Returns the name of the first (local) server in the settings, if it has ever responded. The current
+    /// connection may go to another server.
     pub(crate) fn nearest_server(&self) -> Option<String> {
         lock(&self.link).nearest.clone()
     }
@@ -198,12 +200,12 @@ impl Cluster {
     }
 }
 
-/// Tells when the connection to a NATS server ends.
+/// Signals when the connection to a NATS server is lost.
 #[derive(Clone, Debug)]
 pub(crate) struct Disconnects(watch::Receiver<u64>);
 
 impl Disconnects {
-    /// Waits until the present connection ends. What was on its way there gets no answer.
+    /// Waits until the current connection is lost. Requests in flight then get no response.
     pub(crate) fn next(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut count = self.0.clone();
         count.mark_unchanged();
@@ -215,27 +217,27 @@ impl Disconnects {
     }
 }
 
-/// Finds out which server has the first address, and returns to it after it was away: that server is lost
-/// only together with this node.
+/// Identifies the server at the first URL, and reconnects to it after an outage. That server is preferred
+/// because it shares this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
-    let mut backoff = Backoff::new(2 * RETURN.0, RETURN.1);
-    let mut pause = RETURN.0;
+    let mut backoff = Backoff::new(2 * NEAREST_SERVER_BACKOFF.0, NEAREST_SERVER_BACKOFF.1);
+    let mut pause = NEAREST_SERVER_BACKOFF.0;
     loop {
         let known = lock(&link).nearest.clone();
         let present = client.server_info().server_name;
         if known.as_ref() == Some(&present) {
             backoff.reset();
-            pause = RETURN.0;
+            pause = NEAREST_SERVER_BACKOFF.0;
         } else if let Ok(first) = login.clone().connect(address.clone()).await {
             let name = first.server_info().server_name;
             lock(&link).nearest = Some(name.clone());
             if name != present
                 && client.connection_state() == State::Connected
-                // A server that has just started needs a moment until it works.
+                // A server that has just started isn't ready at once.
                 && jetstream::new(first).query_account().await.is_ok()
                 && client.force_reconnect().await.is_ok()
             {
-                // An address that leads to another server each time must not end connections all the time.
+                // Back off, or a load-balanced URL would cause constant reconnects.
                 pause = backoff.next_delay();
             }
         }
@@ -243,7 +245,7 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
     }
 }
 
-/// Finds out why there is no connection. The client retries in the background, and tells next to nothing.
+/// Finds out why there is no connection. The client retries in the background, but reports almost nothing.
 async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr>, link: Arc<Mutex<Link>>) {
     loop {
         tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
@@ -255,19 +257,19 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
             });
             faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
         }
-        // A server that refuses says more than one that is down.
+        // A rejection is more informative than a server that is down.
         lock(&link).fault = faults.into_iter().min_by_key(|(_, remedy)| remedy.is_none());
     }
 }
 
-/// Returns what to change if waiting doesn't help against this error.
+/// Returns a hint if this error is permanent.
 fn remedy(error: &ConnectError) -> Option<&'static str> {
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
             "give a login that NATS knows: in the address (`nats://user:password@host`), or with \
              `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
         ),
-        // A failed handshake counts as an error of input and output.
+        // A failed handshake is reported as an I/O error.
         kind if kind == ConnectErrorKind::Tls || error.to_string().to_lowercase().contains("certificate") => {
             Some(
                 "check `nats_ca_file` in `server.cluster`, and `nats_certificate_file` and `nats_key_file` \

@@ -1,4 +1,4 @@
-//! Declaring, changing and deleting the pipelines that all nodes of a cluster have.
+//! Declaring, changing and deleting cluster-wide pipelines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use crate::{Cluster, Content, Error, Listing, Slot};
 /// What all nodes know about a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
-    /// Tells the pipeline from a former one with the same name.
+    /// Distinguishes the pipeline from an earlier one with the same name.
     pub id: u64,
-    /// The definition, which this crate doesn't read.
+    /// The definition, which is opaque to this crate.
     pub definition: String,
 }
 
 impl Cluster {
-    /// Declares a pipeline for all nodes. Returns the declaration that holds, which may be an earlier one.
+    /// Declares a pipeline for all nodes. Returns the declaration in effect, which may be an earlier one.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond.
     pub fn declare(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
         loop {
             let slot = self.slot_of(name)?;
@@ -35,10 +35,10 @@ impl Cluster {
         }
     }
 
-    /// Gives a pipeline that is declared another definition.
+    /// Replaces the definition of a declared pipeline.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer, or there is no such pipeline.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond, or there is no such pipeline.
     pub fn declare_again(&self, name: &str, definition: &str) -> Result<Declaration, Error> {
         loop {
             let slot = self.slot_of(name)?;
@@ -54,7 +54,7 @@ impl Cluster {
     /// Deletes a pipeline on all nodes, with its log. Returns false if there is none.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond.
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
         slot.listing().map_or(Ok(false), |known| self.put_tombstone(name, known.id).map(|()| true))
@@ -63,22 +63,21 @@ impl Cluster {
     /// Returns all declared pipelines.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond.
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
         let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
         Ok(self.list(None)?.slots.into_iter().filter_map(declared).collect())
     }
 
-    /// Whether a pipeline was declared and then deleted. A cluster that has lost its data knows nothing of
-    /// it, and then this is false.
+    /// Whether a pipeline was declared and then deleted. This is false if NATS has lost its data since.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond.
     pub fn is_withdrawn(&self, name: &str) -> Result<bool, Error> {
         Ok(matches!(self.slot_of(name)?.content, Content::Deleted(_)))
     }
 
-    /// Waits until a node has changed the declared pipelines, for at most `limit`. Returns whether one has.
+    /// Waits up to `limit` for any node to change the declared pipelines. Returns whether they changed.
     pub fn wait_for_declarations(&self, limit: Duration) -> bool {
         self.block_on(async || {
             let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
@@ -94,7 +93,7 @@ impl Cluster {
     }
 
     pub(crate) async fn announce(&self) {
-        // The others look regularly, too.
+        // The other nodes also poll, so a lost notification is harmless.
         let _ = self.client().publish(self.changes(), Default::default()).await;
     }
 

@@ -8,22 +8,20 @@ use std::time::Duration;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// NATS refuses a request, or doesn't answer.
-    #[error(
-        "cannot {action}: {reason}; see that nats-server runs with JetStream, and that this node reaches it"
-    )]
+    /// NATS rejected a request, or didn't respond.
+    #[error("cannot {action}: {reason}; check that nats-server is reachable and has JetStream enabled")]
     Nats {
         /// What the node tried to do.
         action: &'static str,
         /// The client's error.
         reason: String,
     },
-    /// NATS refuses this node or its request, until somebody changes a setting.
+    /// NATS rejects this node or its request, and will until a setting is changed.
     #[error("cannot {action}: {reason}; {remedy}")]
     Refused {
         /// What the node tried to do.
         action: &'static str,
-        /// What NATS says.
+        /// The error from NATS.
         reason: String,
         /// What to change.
         remedy: &'static str,
@@ -37,10 +35,10 @@ pub enum Error {
     NoRoom {
         /// What the node tried to do.
         action: &'static str,
-        /// What NATS says.
+        /// The error from NATS.
         reason: String,
     },
-    /// The log is missing, and the list of pipelines doesn't want it back.
+    /// The log is missing, and won't be recreated because the pipeline was deleted or replaced.
     #[error("the pipeline `{pipeline}` was deleted, or another one has its name now")]
     Deleted {
         /// The name of the pipeline.
@@ -52,12 +50,12 @@ pub enum Error {
         /// What is wrong, and what to do.
         reason: &'static str,
     },
-    /// The file with a copy's place can't be used.
+    /// The replica's checkpoint file can't be read or written.
     #[error("cannot use {}: {reason}; free the disk, or move the pipeline's directory away to replicate it again", path.display())]
     Place {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The OS error.
         reason: String,
     },
     /// The log in NATS doesn't continue this replica's history.
@@ -66,22 +64,22 @@ pub enum Error {
          docs/operating/replication.md, \"When all NATS data is lost\""
     )]
     Log,
-    /// Too few replicas answer to acknowledge events, or to tell which has the longest history.
+    /// Too few replicas respond to acknowledge events, or to determine which has the longest history.
     #[error(
-        "too few replicas answer; see that the servers {} run and reach NATS. If they are lost for good, \
+        "too few replicas answer; check that the servers {} run and can reach NATS. If they are lost for good, \
          run `disruptor cluster resolve {pipeline}` on the server with the most events",
         missing.join(", ")
     )]
     NoQuorum {
         /// The name of the pipeline.
         pipeline: String,
-        /// The nodes that don't answer.
+        /// The nodes that don't respond.
         missing: Vec<String>,
     },
     /// Two replicas have acknowledged different events under the same sequence.
     #[error(
         "the replicas on `{}` and `{}` have different acknowledged events from sequence {from} on; run \
-         `disruptor cluster resolve {pipeline}` on the server whose events are to stay",
+         `disruptor cluster resolve {pipeline}` on the server whose events you want to keep",
         nodes[0], nodes[1]
     )]
     Diverged {
@@ -98,7 +96,7 @@ pub enum Error {
         /// What the stream or its [host](crate::replication::Host::problem) reports.
         reason: String,
     },
-    /// The log no longer has events that this copy needs, and no leader has answered with them.
+    /// The log no longer has events that this replica needs, and no leader has sent them.
     #[error("this replica lacks events from {next} on, and no leader sends them; start a node that has them")]
     Gap {
         /// The first event that is missing.
@@ -106,7 +104,7 @@ pub enum Error {
     },
     /// A consumer's saved state is too large for the log.
     #[error(
-        "the state of consumer `{consumer}` isn't copied: it has {bytes} bytes; set `keep` to at least \
+        "the state of consumer `{consumer}` isn't replicated: it has {bytes} bytes; set `keep` to at least \
          four times that"
     )]
     State {
@@ -115,12 +113,12 @@ pub enum Error {
         /// The size of its state.
         bytes: u64,
     },
-    /// The node doesn't lead after this time.
-    #[error("this node doesn't lead after {limit:?}: {reason}")]
+    /// The node didn't become the leader in time.
+    #[error("this node didn't become the leader within {limit:?}: {reason}")]
     Promotion {
-        /// The time that was allowed.
+        /// The timeout.
         limit: Duration,
-        /// What it did instead.
+        /// The node's state instead.
         reason: String,
     },
     /// The stream can't be used.
@@ -129,8 +127,8 @@ pub enum Error {
     /// The events of the stream can't be read.
     #[error(transparent)]
     Read(#[from] disruptor_engine::ConsumeError),
-    /// The copy can't be written.
-    #[error("cannot write the copy: {0}")]
+    /// The replica can't be written.
+    #[error("cannot write the replica: {0}")]
     Write(#[from] disruptor_engine::PublishError),
     /// A setting is wrong.
     #[error("`{setting}` can't be `{value}`: {remedy}")]
@@ -142,7 +140,7 @@ pub enum Error {
         /// What to write instead.
         remedy: &'static str,
     },
-    /// The system can't start a thread.
+    /// The OS can't start a thread.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }

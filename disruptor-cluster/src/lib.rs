@@ -1,8 +1,8 @@
 //! Event streams on more than one machine.
 //!
-//! [`membership`] finds the other nodes by gossip, notices when one dies, and knows which node runs which
-//! pipelines. [`replication`] copies a stream to other nodes through NATS JetStream; one of them takes over
-//! when the leader is gone.
+//! [`membership`] discovers the other nodes by gossip, detects failures, and tracks which node runs which
+//! pipelines. [`replication`] replicates a stream to other nodes through NATS JetStream; one of them takes
+//! over if the leader fails.
 
 mod access;
 mod api;

@@ -6,8 +6,8 @@
 //! | `NAME` | a delete marker with `{"id": ID}`. Earlier releases write an empty one |
 //! | `deleted/NAME/ID` | an empty delete marker: the tombstone of that pipeline, which stays for good |
 //!
-//! Earlier releases take every key with a value for a pipeline, and skip delete markers. Reads go to the
-//! server that leads the bucket, because an old value from another one would look like a rollback.
+//! Earlier releases treat every key with a value as a pipeline, and skip delete markers. Reads go to the
+//! bucket's leader, because a stale value from another server would look like a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -28,21 +28,21 @@ use crate::{Cluster, Error};
 /// The header that makes a message a delete marker.
 const OPERATION: &str = "KV-Operation";
 
-/// The start of the keys of tombstones.
+/// The key prefix of tombstones.
 const TOMBSTONE: &str = "deleted/";
 
 const READ: &str = "read the list of pipelines";
 
-/// A [declaration](crate::Declaration), with what it takes to restore it after NATS has lost it.
+/// A [declaration](crate::Declaration), with the data needed to restore it if NATS loses it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Listing {
-    /// Tells the pipeline from others with the same name.
+    /// Distinguishes the pipeline from others with the same name.
     pub id: u64,
-    /// The definition, which this crate doesn't read.
+    /// The definition, which is opaque to this crate.
     pub definition: String,
-    /// When the definition was given, in microseconds since 1970. It rises with each change, whatever the
-    /// clocks say.
+    /// When the definition was set, in microseconds since 1970. It increases with each change, even if clocks
+    /// go backwards.
     #[serde(default)]
     pub changed_micros: u64,
     /// Whether a node has seen an event of this pipeline.
@@ -57,8 +57,8 @@ impl Listing {
         Self { has_events: false, ..Self::of_replica(fastrand::u64(1..), "") }.changed_to(definition)
     }
 
-    /// Returns the listing of a replica that has none: its definition counts as the oldest, and it may have
-    /// events.
+    /// Returns a listing for a replica that has none stored. Its definition ranks as the oldest, and it is
+    /// assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
         Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
@@ -73,7 +73,7 @@ impl Listing {
     }
 }
 
-/// What the list says about a name.
+/// The list's entry for a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Content {
@@ -82,19 +82,19 @@ pub enum Content {
     Vacant,
     /// This pipeline has the name.
     Declared(Listing),
-    /// The pipeline with this id was deleted. Earlier releases don't say which.
+    /// The pipeline with this id was deleted. Earlier releases don't record the id.
     Deleted(Option<u64>),
 }
 
-/// The place of a name in the list.
+/// A name's entry in the list, with its metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Slot {
-    /// What it says.
+    /// The entry.
     pub content: Content,
-    /// When that was written, by the clock of NATS, in microseconds since 1970.
+    /// When the entry was written, by the clock of NATS, in microseconds since 1970.
     pub written_micros: u64,
-    /// Whether the listing comes from an earlier release, which doesn't tell whether there are events.
+    /// Whether an earlier release wrote the listing. Those don't record whether there are events.
     pub is_legacy: bool,
     revision: u64,
 }
@@ -139,7 +139,7 @@ pub struct List {
     version: (u64, u64, i128),
 }
 
-/// Leaves out the definitions, which can have secrets.
+/// Omits the definitions, which can contain secrets.
 impl std::fmt::Debug for List {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("List").field("names", &self.slots.keys()).finish_non_exhaustive()
@@ -147,11 +147,11 @@ impl std::fmt::Debug for List {
 }
 
 impl Cluster {
-    /// Reads the list, with all slots or only that of one name. If there is none, this creates it.
+    /// Reads the whole list, or only the slot of one name. Creates the list if it doesn't exist.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if JetStream doesn't answer, and [`Error::Refused`] or [`Error::NoRoom`] if it
-    /// refuses.
+    /// Returns [`Error::Nats`] if JetStream doesn't respond, and [`Error::Refused`] or [`Error::NoRoom`] if
+    /// it rejects the request.
     pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
@@ -189,11 +189,11 @@ impl Cluster {
         })
     }
 
-    /// Gives a name to this pipeline. Returns false, and does nothing, if the slot is no longer as it was
+    /// Assigns a name to this pipeline. Returns false, and does nothing, if the slot has changed since it was
     /// read.
     ///
     /// # Errors
-    /// As [`list`](Self::list). Without a response from JetStream, the listing may be stored all the same.
+    /// As [`list`](Self::list). If JetStream doesn't respond, the listing may still have been stored.
     pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         let payload = serde_json::to_vec(listing).expect("it has only texts as keys");
         let message = PublishMessage::build().payload(payload.into());
@@ -201,7 +201,8 @@ impl Cluster {
         self.block_on(async || self.write("declare the pipeline", name, message).await)
     }
 
-    /// Deletes the pipeline with this id on all nodes, with its log. Another one of that name stays.
+    /// Deletes the pipeline with this id, and its log, on all nodes. A pipeline with the same name but
+    /// another id is kept.
     ///
     /// # Errors
     /// As [`list`](Self::list). Repeating the call completes the deletion.
@@ -219,13 +220,14 @@ impl Cluster {
                     break;
                 }
             }
-            // If this fails, the log only takes room.
+            // A failure here only wastes space.
             let _ = self.delete_log(name, id).await;
             Ok(())
         })
     }
 
-    /// Whether the list speaks against the pipeline with this id. One that is lost says nothing.
+    /// Whether the list shows that the pipeline with this id was deleted or replaced. A lost list proves
+    /// neither.
     pub(crate) async fn is_gone(&self, name: &str, id: u64) -> Result<bool, Error> {
         if self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_none() {
             return Ok(false);
@@ -272,7 +274,7 @@ impl Cluster {
         }
     }
 
-    /// Writes a key, and tells the other nodes. Returns false if another change came first.
+    /// Writes a key, and notifies the other nodes. Returns false if another change came first.
     async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
         self.connected(action).await?;
         let subject = list_subject(self.settings(), key);
@@ -283,7 +285,7 @@ impl Cluster {
         let refusal = std::error::Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
         match refusal {
             _ if error.kind() == PublishErrorKind::WrongLastSequence => Ok(false),
-            // A cluster says this while the other change is still on its way.
+            // A cluster returns this code while the other change is still in flight.
             Some(it) if it.error_code() == ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => Ok(false),
             Some(refusal) => Err(explain(action, refusal)),
             None => Err(self.unanswered(action, error)),

@@ -11,20 +11,21 @@ use serde_json::Value;
 use crate::api::explain;
 use crate::{Cluster, Error, Settings};
 
-/// The room of the list in an account that requires a limit: enough for thousands of definitions.
+/// The list's size limit, for accounts that require one: enough for thousands of definitions.
 const LIST_BYTES: i64 = 8 << 20;
 
-/// The time without a sign after which a replica in NATS counts as missing.
+/// How long a NATS replica may be silent before it counts as missing.
 const SILENCE_NANOS: u64 = 10_000_000_000;
 
-/// The requests that are on their way at once when many streams or keys are read.
+/// The maximum number of concurrent requests when many streams or keys are read.
 pub(crate) const PARALLEL_REQUESTS: usize = 16;
 
 impl Cluster {
     /// Opens the log of a pipeline, or creates it unless the list says that the pipeline is gone.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         self.open_log(pipeline, id).await.map_err(|error| match error {
-            // A server that restarts refuses for a moment, too, and replicas stay open during an outage.
+            // A restarting server also rejects requests briefly, so treat this as transient: replicas stay
+            // open during an outage.
             Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
             error => error,
         })
@@ -34,7 +35,8 @@ impl Cluster {
         const ACTION: &str = "open the log";
         let name = log_name(self.settings(), pipeline, id);
         if let Some(mut info) = self.stream_info::<Value>(ACTION, &name).await? {
-            // Only upwards, so that nodes with different settings don't take turns at removing records.
+            // Only raise the limit, or nodes with different settings would keep shrinking the log and losing
+            // records.
             let config = &mut info["config"];
             if config["max_bytes"].as_i64().is_some_and(|bytes| (0..self.keep_bytes()).contains(&bytes)) {
                 config["max_bytes"] = self.keep_bytes().into();
@@ -47,7 +49,7 @@ impl Cluster {
                 return Err(deleted());
             }
             self.add_log(pipeline, id).await?;
-            // A deletion in between has found no log to remove.
+            // A concurrent deletion would have found no log to remove.
             if self.has_tombstone(pipeline, id).await? {
                 self.delete_log(pipeline, id).await?;
                 return Err(deleted());
@@ -59,7 +61,7 @@ impl Cluster {
     /// Creates the log of a pipeline that is about to be declared, which shows whether NATS has room for it.
     ///
     /// # Errors
-    /// Returns [`Error::NoRoom`] if it hasn't, and otherwise as [`list`](Self::list).
+    /// Returns [`Error::NoRoom`] if NATS has no room, and otherwise as [`list`](Self::list).
     pub fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         self.block_on(async || {
             let name = log_name(self.settings(), pipeline, id);
@@ -78,8 +80,8 @@ impl Cluster {
         self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
-    /// Gives the list and the logs of these pipelines the replicas and the room that they should have.
-    /// Returns a warning for each cause that is left.
+    /// Corrects the replica count and size limit of the list and of these pipelines' logs. Returns a warning
+    /// for each problem that remains.
     pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
         let list = ("the list of pipelines".to_owned(), list_name(settings), 0);
@@ -103,7 +105,7 @@ impl Cluster {
 
     /// Repairs a stream, and returns what is still wrong with it.
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
-        // Whoever uses the stream reports that it is missing or doesn't answer.
+        // A missing or unresponsive stream is reported by its user.
         let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
         let (has, wanted) = (info["config"]["num_replicas"].as_u64()? as usize, self.replicas());
         let config = &mut info["config"];
@@ -117,7 +119,7 @@ impl Cluster {
             let error = self.update_stream("enlarge it to `keep`", name, config).await.err()?;
             return Some(error.to_string());
         }
-        // These are the replicas beside the one that answers.
+        // This list excludes the replica that responded.
         let others = info["cluster"]["replicas"].as_array().map_or(&[][..], Vec::as_slice);
         let online = 1 + others.iter().filter(|other| is_online(other)).count();
         (online < wanted).then(|| {
@@ -163,7 +165,7 @@ impl Cluster {
         };
         let mut response = self.add_stream(ACTION, &config).await?;
         if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
-            // The account allows streams of the size `keep`, or no log would work.
+            // The account must allow streams of size `keep`, or no log would work.
             config.max_bytes = LIST_BYTES.min(self.keep_bytes());
             response = self.add_stream(ACTION, &config).await?;
         }
@@ -177,13 +179,13 @@ impl Cluster {
     ) -> Result<Result<(), async_nats::jetstream::Error>, Error> {
         let subject = format!("STREAM.CREATE.{}", config.name);
         Ok(match self.call_api::<IgnoredAny>(action, subject, config).await? {
-            // Another node, with other settings, was quicker.
+            // Another node, with different settings, created it first.
             Err(error) if error.error_code() == ErrorCode::STREAM_NAME_EXIST => Ok(()),
             response => response.map(drop),
         })
     }
 
-    /// Takes the settings as JSON, so that those stay which the client doesn't know.
+    /// Takes the settings as JSON, to preserve fields that the client doesn't know.
     async fn update_stream(&self, action: &'static str, name: &str, config: &Value) -> Result<(), Error> {
         let response = self.call_api::<IgnoredAny>(action, format!("STREAM.UPDATE.{name}"), config).await?;
         response.map(drop).map_err(|error| explain(action, &error))
@@ -203,8 +205,8 @@ impl Cluster {
     }
 }
 
-/// Whether the leader of a stream hears of this replica. NATS is slow to call a killed server offline, and
-/// gives one that it has never heard of a silence of 0.
+/// Whether the stream's leader hears from this replica. NATS is slow to mark a killed server as offline, and
+/// reports a silence of 0 for one that it has never heard from.
 fn is_online(replica: &Value) -> bool {
     let silence = replica["active"].as_u64().unwrap_or(0);
     replica["offline"] != true && silence < SILENCE_NANOS && (silence > 0 || replica["current"] == true)

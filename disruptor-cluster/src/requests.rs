@@ -9,9 +9,9 @@ use futures_util::StreamExt;
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Answers the [requests](Self::request) that other nodes send to this one, until the cluster is dropped.
-    /// `respond` may block, and several calls may run at a time. Whoever may publish to the cluster's
-    /// subjects in NATS can send a request.
+    /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
+    /// block, and several calls may run at once. Anyone who may publish to the cluster's subjects in NATS can
+    /// send a request.
     ///
     /// # Errors
     /// Returns [`Error::Nats`] if the connection is closed for good.
@@ -25,7 +25,7 @@ impl Cluster {
                 let Some(reply) = request.reply else { continue };
                 let (client, respond) = (client.clone(), Arc::clone(&respond));
                 tokio::spawn(async move {
-                    // Without a response, the other node runs into its timeout.
+                    // Without a response, the other node times out.
                     if let Ok(response) = tokio::task::spawn_blocking(move || respond(&request.payload)).await
                     {
                         let _ = client.publish(reply, response.into()).await;
@@ -40,8 +40,8 @@ impl Cluster {
     /// [serves](Self::serve) requests.
     ///
     /// # Errors
-    /// Returns [`Error::Nats`] if the request has more than [`max_request_bytes`](Self::max_request_bytes),
-    /// or after the timeout. The node may have got the request nevertheless.
+    /// Returns [`Error::Nats`] on timeout, or if the request exceeds
+    /// [`max_request_bytes`](Self::max_request_bytes). The node may still have received the request.
     pub fn request(&self, node: &str, request: Vec<u8>, timeout: Duration) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
         // The client's own timeout doesn't cover the wait for room in its queue.

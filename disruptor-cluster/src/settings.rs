@@ -12,19 +12,19 @@ pub struct Settings {
     pub cluster: String,
     /// This node's name. No other node of the cluster has it.
     pub node: String,
-    /// The address at which clients reach this node, such as `http://10.0.0.1:8080`.
+    /// The URL at which clients reach this node, such as `http://10.0.0.1:8080`.
     pub url: String,
-    /// The addresses of NATS servers, such as `nats://10.0.0.1:4222`. One that answers is enough, and the
-    /// first is preferred: name that on this machine first. An address can have a login:
-    /// `nats://user:password@host` or `nats://token@host`.
+    /// The URLs of NATS servers, such as `nats://10.0.0.1:4222`. One reachable server is enough. The first is
+    /// preferred, so list the local one first. A URL can include credentials: `nats://user:password@host` or
+    /// `nats://token@host`.
     pub servers: Vec<String>,
-    /// The time without a sign of the leader after which another node takes over. The default is 1.5 s. The
-    /// leader gives a sign five times as often.
+    /// How long the leader may be silent before another node takes over. The default is 1.5 s. The leader
+    /// sends five heartbeats per lease.
     pub lease: Duration,
     /// The number of NATS servers that keep each stream. The default is 3 in a cluster, and otherwise 1.
     pub replicas: Option<usize>,
-    /// The bytes that JetStream keeps of each stream. The default is 1 GiB. Nodes that need older events copy
-    /// them from the leader.
+    /// How many bytes JetStream retains of each stream. The default is 1 GiB. Nodes that need older events
+    /// fetch them from the leader.
     pub keep: u64,
 }
 
@@ -59,7 +59,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Checks what other nodes or NATS would misunderstand.
+    /// Rejects values that other nodes or NATS would misinterpret.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let is_plain = |name: &str| {
             (1..=100).contains(&name.len())
@@ -72,7 +72,7 @@ impl Settings {
             }
         }
         if self.lease < Duration::from_millis(100) {
-            let remedy = "use at least 100 ms, or nodes take over from each other all the time";
+            let remedy = "use at least 100 ms, or the leadership will keep changing";
             return Err(Error::Setting { setting: "lease", value: format!("{:?}", self.lease), remedy });
         }
         Ok(())

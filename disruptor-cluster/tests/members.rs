@@ -6,7 +6,7 @@ use std::time::Duration;
 use disruptor_cluster::membership::{Error, Membership, Pipeline, Role, Secret, Settings, State};
 use progress::{LONG, within};
 
-/// Returns quick settings, so that a dead node is noticed in less than a second.
+/// Returns settings with short timeouts, so that a dead node is detected in under a second.
 fn settings(name: &str) -> Settings {
     Settings::new(name, "127.0.0.1:0".parse().unwrap())
         .probe_interval(Duration::from_millis(150))
@@ -221,7 +221,7 @@ fn an_address_in_use_and_seeds_that_cannot_work_are_refused_with_the_remedy() {
     let error = first.join("127.0.0.1", LONG).unwrap_err();
     assert!(error.to_string().contains("write it as `host:port`"), "{error}");
 
-    // This address isn't one of loopback, but leads to this socket all the same.
+    // This isn't a loopback address, but it still reaches this socket.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
     let port = silent.local_addr().unwrap().port();

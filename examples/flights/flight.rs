@@ -4,10 +4,10 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::rows::{Row, SEPARATORS};
 
-/// The most problems that are described; all malformed rows are counted.
-const DESCRIBED: usize = 10;
+/// The maximum number of problems that are described; all malformed rows are counted.
+const MAX_PROBLEMS: usize = 10;
 
-/// What a table has where there is no number.
+/// The strings that stand for a missing number in a CSV file.
 const MISSING: [&str; 5] = ["", "NA", "N/A", "NaN", "NULL"];
 
 /// An airline's code: two or three letters and digits, padded with a space.
@@ -54,7 +54,7 @@ impl Parser {
             Ok(flight) => return Some(flight),
             Err(problem) => problem,
         };
-        if self.problems.len() < DESCRIBED {
+        if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(format!("line {}: {problem}", row.line));
         }
         None

@@ -127,7 +127,7 @@ fn stream(file: &Path, directory: &Path) -> Result<(), BoxError> {
     let (published, _) = pipeline.run(|producer| {
         let mut row = Row::default();
         while rows.read(&mut row).map_err(in_file)? {
-            // The slot's last row comes back, so that its buffer is used again.
+            // Swap in the slot's previous row, to reuse its buffer.
             producer.publish(|event| mem::swap(&mut event.row, &mut row))?;
         }
         Ok::<(), BoxError>(())

@@ -15,8 +15,8 @@ pub(crate) const SEPARATORS: [u8; 4] = *b",;\t|";
 /// The header is among the first rows of a file; there may be titles above it.
 const HEADER_WITHIN: usize = 20;
 
-/// The most bytes of a row. A longer one has a quote that is never closed.
-const LONGEST_ROW: usize = 64 * 1024;
+/// The maximum size of a row, in bytes. A longer one must have an unclosed quote.
+const MAX_ROW_BYTES: usize = 64 * 1024;
 
 /// A row as it is in the file. The journal and the standby get it unchanged.
 #[derive(Default)]
@@ -96,7 +96,7 @@ impl Rows {
                 ReadRecordResult::End => return Ok(None),
                 // The file ends with a line end. If that didn't end the row, it was inside quotes.
                 ReadRecordResult::Record => return Ok(Some(!at_end)),
-                _ if text.len() > LONGEST_ROW => return Ok(Some(false)),
+                _ if text.len() > MAX_ROW_BYTES => return Ok(Some(false)),
                 _ => {}
             }
         }

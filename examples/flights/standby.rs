@@ -10,8 +10,8 @@ use disruptor_pipeline::BoxError;
 use crate::rows::{self, Row};
 use crate::table::Table;
 
-/// How long the standby may take or say nothing before the run fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the standby may be unresponsive before the run fails.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The connection to the standby. Rows go over it as lines of CSV.
 pub(crate) struct Standby {
@@ -23,8 +23,8 @@ impl Standby {
     pub(crate) fn start(header: &Row) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let connection = TcpStream::connect(listener.local_addr()?)?;
-        connection.set_read_timeout(Some(PATIENCE))?;
-        connection.set_write_timeout(Some(PATIENCE))?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        connection.set_write_timeout(Some(TIMEOUT))?;
         let (primary, _) = listener.accept()?;
         thread::spawn(move || {
             if let Err(error) = count(primary) {
@@ -36,7 +36,7 @@ impl Standby {
         Ok(standby)
     }
 
-    /// Sends a row, at the latest with the end of its batch.
+    /// Sends a row. It is flushed at the end of its batch at the latest.
     pub(crate) fn send(&mut self, row: &Row, end_of_batch: bool) -> io::Result<()> {
         self.connection.write_all(&row.text)?;
         if end_of_batch { self.connection.flush() } else { Ok(()) }

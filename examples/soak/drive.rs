@@ -28,8 +28,8 @@ pub(crate) struct Seen {
     /// For each stage that was added while events flowed: the sequence from which it had to see everything,
     /// and its log.
     pub(crate) guests: Vec<(i64, Checker)>,
-    /// For each producer, how many events were surely published before the pipeline was told to end. If
-    /// nobody told it to end, that is all events.
+    /// For each producer, how many events were definitely published before the pipeline was told to stop.
+    /// Without an explicit stop, that is all events.
     pub(crate) before_end: Vec<u64>,
     pub(crate) failure: Option<Failure>,
 }

@@ -1,5 +1,4 @@
-//! What producers and pollers do. These are macros, because nobody can write the types that declarations
-//! have.
+//! What producers and pollers do. These are macros, because the types of a declaration can't be named.
 
 /// Publishes in all possible ways, until everything is published or the pipeline is closed. It is the body of
 /// a function that returns why the pipeline was closed.

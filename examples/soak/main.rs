@@ -1,10 +1,9 @@
 //! Runs random pipelines, one after the other, and checks each against an oracle outside of its ring.
 //!
-//! Each scenario follows from a seed. Most are graphs of stages, workers and pollers that are built at run
-//! time, with every kind of wait, and some are declarations. One to three producers publish in all possible
-//! ways. Stages come and go, pollers leave, stages fail, and pipelines end in every possible way. No event
-//! may be lost, doubled, reordered or seen too early, no wait may last for ever, and no thread may be left
-//! behind.
+//! Each scenario is derived from a seed. Most are graphs of stages, workers and pollers built at run time,
+//! with every wait strategy; some are declarations. One to three producers use every way of publishing.
+//! Stages are added and removed, pollers are dropped, stages fail, and pipelines stop in every possible way.
+//! No event may be lost, duplicated, reordered or seen too early, no wait may hang, and no thread may leak.
 //!
 //! `cargo run --release --example soak -- [SECONDS] [SEED]` runs for 600 seconds by default. With the seed of
 //! a scenario that has failed, it runs only that one.
@@ -94,7 +93,7 @@ fn run(scenario: &Scenario, findings: &Findings) -> Option<u64> {
     }
 }
 
-/// Returns the number of threads of this process, or 0 if the system doesn't tell.
+/// Returns the number of threads of this process, or 0 if the OS doesn't report it.
 fn threads() -> usize {
     std::fs::read_dir("/proc/self/task").map_or(0, Iterator::count)
 }

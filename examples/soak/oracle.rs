@@ -1,4 +1,5 @@
-//! What is known outside of the ring: which events were published, how far each stage is, and what was wrong.
+//! The oracle, kept outside the ring: which events were published, each stage's progress, and the violations
+//! found.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -123,11 +124,11 @@ impl Checker {
     /// Counts everything so far as handled.
     pub(crate) fn commit(&mut self, sequence: Sequence) {
         self.batch = self.log.len();
-        // Relaxed: only later stages read this, and the ring already orders them after this store.
+        // Relaxed: only downstream stages read this, and the ring already orders them after this store.
         self.done.fetch_max(sequence + 1, Ordering::Relaxed);
     }
 
-    /// Drops what was logged but not committed, because it comes again.
+    /// Drops what was logged but not committed, because it will be redelivered.
     pub(crate) fn rewind(&mut self) {
         self.log.truncate(self.batch);
     }

@@ -22,7 +22,7 @@ pub(crate) struct Scenario {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Stage {
-    /// The earlier stages that it waits on, by number.
+    /// The upstream stages that it waits on, by number.
     pub(crate) after: Vec<usize>,
     pub(crate) workers: usize,
     pub(crate) poller: bool,
@@ -58,7 +58,7 @@ pub(crate) enum Trouble {
     Panics(usize),
     /// Errors that are skipped, in one of this many events.
     Skips(usize),
-    /// Errors that don't come again at the second try, in one of this many events.
+    /// Errors that succeed on retry, in one of this many events.
     Retries(usize),
 }
 
@@ -177,8 +177,8 @@ impl Scenario {
         before
     }
 
-    /// Returns those of them whose progress this stage can check. A shard has no single position, and a
-    /// poller that has left no longer holds back the stages after it.
+    /// Returns the upstream stages whose progress this stage can check. A shard has no single position, and a
+    /// dropped poller no longer holds back its downstream stages.
     pub(crate) fn watched_before(&self, stage: usize) -> impl Iterator<Item = usize> {
         let before = self.before(stage).into_iter();
         before.filter(|at| self.stages[*at].workers == 1 && !self.stages[*at].may_leave())

@@ -39,7 +39,7 @@ pub(crate) fn check(scenario: &Scenario, seen: &Seen, findings: &Findings) {
             findings.add(format!("s{at}: it has skipped events, and should not"));
         }
         for before in scenario.before(at).into_iter().filter(|before| !scenario.stages[*before].may_leave()) {
-            // Every event that a stage has handled must have been handled by all earlier stages.
+            // Every event that a stage has handled must have been handled by all upstream stages.
             let skipped: Vec<_> = seen.stages[before].iter().flat_map(|checker| &checker.skipped).collect();
             if let Some((early, _)) = log
                 .iter()

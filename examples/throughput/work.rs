@@ -39,9 +39,8 @@ pub(crate) struct FizzBuzz {
     pub(crate) buzz: bool,
 }
 
-/// A result that a handler owns while it works, and stores when it is dropped. A handler that captures a
-/// reference must read and write memory for each event, because another thread might look. A value that it
-/// owns stays in a register.
+/// An accumulator that a handler owns, and stores on drop. A handler that captures a reference must read and
+/// write memory for each event, because another thread might read it. An owned value stays in a register.
 pub(crate) struct Own<'a> {
     value: i64,
     into: &'a AtomicI64,

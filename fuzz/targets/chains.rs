@@ -1,4 +1,4 @@
-//! Any text as chains: always a graph or findings, whose places are parts of the text.
+//! Any text, parsed as chains, gives either a graph or errors whose spans lie within the text.
 #![no_main]
 
 use disruptor_topology::{Concern, check, parse};

@@ -1,4 +1,4 @@
-//! Any text that is tokens, as a declaration: always a plan or a finding, and an expansion.
+//! Any token stream, parsed as a declaration, gives a plan or an error, and always an expansion.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -208,7 +208,7 @@ fn an_overdue_removal_completes_when_the_stages_batch_ends() {
             "no stage can wait for one that is being removed"
         );
         gate.open();
-        // The producer goes on without another call of `remove`.
+        // The producer continues without another call of `remove`.
         for _ in 0..100 {
             producer.publish(|_| ()).expect("nothing fails");
         }

@@ -29,7 +29,7 @@ impl ProgressBoard {
         Arc::clone(&cursors[cursors.len() - 1].1)
     }
 
-    /// Makes a stage that asserts that each event is the next one, has the published value, and was handled
+    /// Creates a stage that asserts that each event is the next one, has the published value, and was handled
     /// by the stages before it.
     fn stage(&self, name: &str, after: &[&str]) -> Stage<i64> {
         let own = self.cursor(name);

@@ -117,7 +117,7 @@ fn add_and_remove_at_random<P: Publication + 'static>(
                 let name = format!("p{changes}");
                 let Ok(poller) = stages.poller_after(["root"], name, OnDrop::Release) else { break };
                 let watcher = Watcher::new(producers, Some(Arc::clone(root)));
-                // Some pollers have a later stage, which goes on when the poller is dropped.
+                // Some pollers have a downstream stage, which continues when the poller is dropped.
                 let name = format!("b{}", changes % 12);
                 if there.len() < 6 && random.below(2) == 0 {
                     let behind = Watcher::new(producers, Some(Arc::clone(root)));

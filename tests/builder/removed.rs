@@ -177,7 +177,7 @@ impl Drop for GatedThreadLocal {
 
 thread_local!(static LINGERS: RefCell<Option<GatedThreadLocal>> = const { RefCell::new(None) });
 
-/// Makes a stage whose thread waits at the gate after the stage has ended.
+/// Creates a stage whose thread waits at the gate after the stage has ended.
 fn stage_with_gated_thread_end(gate: &Gate) -> Stage<u64> {
     let gate = gate.clone();
     Stage::new("lingers", move |_: &u64, _: Sequence, _: bool| {

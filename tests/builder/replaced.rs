@@ -14,7 +14,7 @@ use disruptor_pipeline::{Builder, Running, Sequence, TryPublishError};
 
 type Seen = Arc<Mutex<Vec<(Sequence, u64)>>>;
 
-/// Makes a stage that records events and sequences.
+/// Creates a stage that records events and sequences.
 fn recording_stage(name: &str, seen: &Seen) -> Stage<u64> {
     let seen = Arc::clone(seen);
     Stage::new(name, move |event: &u64, sequence: Sequence, _: bool| {
@@ -226,7 +226,7 @@ fn replacing_every_stage_while_events_flow_loses_no_event() {
     within("every stage", || {
         let mut builder = Builder::multi(4, || [-1; 4]);
         builder.wait(Blocking::after(3)).producer_wait(Blocking::after(3));
-        // Makes a stage that asserts that each event has the value that its producer wrote.
+        // Creates a stage that asserts that each event has the value that its producer wrote.
         let watches = |name: String| {
             let mut next = None;
             Stage::new(name, move |event: &[Sequence; 4], sequence: Sequence, _: bool| {

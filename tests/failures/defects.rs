@@ -12,7 +12,7 @@ use disruptor_pipeline::{
     BatchError, Cause, Handler, HandlerResult, Sequence, TimedBatchError, TryBatchError, disruptor,
 };
 
-/// In disruptor-rs, a consumer that panics leaves the ring full for ever, and `drop` panics and loses the
+/// In disruptor-rs, a consumer that panics leaves the ring full forever, and `drop` panics and loses the
 /// payload.
 ///
 /// With that defect the publishing loop never ends, a drop panics, or the payload is missing.
@@ -143,10 +143,10 @@ fn a_half_written_event_is_never_handled() {
     scenario!(multi);
 }
 
-/// In disruptor-rs, a dropped event poller still holds the producer back, and the ring fills for ever. Here a
+/// In disruptor-rs, a dropped event poller still holds the producer back, and the ring fills forever. Here a
 /// halt ends the stage; `tests/pollers` has the same test for pollers.
 ///
-/// With that defect `publish` waits for ever, or `try_publish` always returns `Full`.
+/// With that defect `publish` waits forever, or `try_publish` always returns `Full`.
 #[test]
 fn a_halted_stage_does_not_hold_back_the_producer() {
     within("a reader that has ended", || {
@@ -170,7 +170,7 @@ fn a_halted_stage_does_not_hold_back_the_producer() {
     });
 }
 
-/// In disruptor-rs, `batch_publish(n)` spins for ever if `n` exceeds the ring.
+/// In disruptor-rs, `batch_publish(n)` spins forever if `n` exceeds the ring.
 ///
 /// With that defect the call never returns.
 #[test]
@@ -199,7 +199,7 @@ fn every_batch_method_refuses_more_events_than_the_ring_holds() {
     });
 }
 
-/// In LMAX Disruptor, the sequence of a dead handler still gates the producers, which park for ever.
+/// In LMAX Disruptor, the sequence of a dead handler still gates the producers, which park forever.
 ///
 /// With that defect the parked producers never wake.
 #[test]

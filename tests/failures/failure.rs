@@ -10,7 +10,7 @@ use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Cause, Closed, Failure, Monitor, Sequence, TryPublishError, disruptor};
 
 const RING: i64 = 4;
-/// The sequence at which a stage fails: in the third round of the ring, and not at its border.
+/// The sequence at which a stage fails: in the third lap of the ring, away from the wrap-around.
 const FAILS_AT: Sequence = 11;
 /// The number of events that fit into the ring after the failure, because the last stage never frees the slot
 /// of `FAILS_AT`.
@@ -47,7 +47,7 @@ impl StageScript {
         move |_, sequence| script.handle(stage, sequence)
     }
 
-    /// Does the same for a stage that sees the end of its batches.
+    /// Like `handler`, for a stage that sees the end of its batches.
     fn handler_with_batches(
         &self,
         stage: usize,
@@ -176,7 +176,7 @@ macro_rules! publish_until_closed {
     };
 }
 
-/// Returns whether the producers have claimed every slot that becomes free before the slow stage goes on.
+/// Returns whether the producers have claimed every slot that becomes free before the slow stage continues.
 fn is_full(monitor: &Monitor) -> bool {
     monitor.published() >= CAPACITY && monitor.stage("d").is_some_and(|last| last.cursor == FAILS_AT)
 }

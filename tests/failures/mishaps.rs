@@ -34,8 +34,8 @@ impl Wait for GatedWait {
     }
 }
 
-/// The halt comes while the poller runs its closure. The poller then stores its progress over the halt flag,
-/// so the producer must also look elsewhere.
+/// The halt arrives while the poller runs its closure. The poller then overwrites the halt flag with its
+/// progress, so the producer must also check elsewhere.
 #[test]
 fn a_halt_during_a_poll_ends_the_wait_of_a_producer() {
     within("halt", || {
@@ -100,7 +100,7 @@ fn started(wait: impl Wait + Clone) -> (DynamicProducer<u64>, Running<Handlers>,
     (producer, running, stages)
 }
 
-/// Runs `add`, which panics, and asserts that the pipeline has the same stages as before and goes on.
+/// Runs `add`, which panics, and asserts that the pipeline has the same stages as before and continues.
 fn check_failed_addition(wait: impl Wait + Clone, add: impl FnOnce(&Stages<u64>) + Send + 'static) {
     within("an addition that panics", move || {
         let (mut producer, running, stages) = started(wait);

@@ -254,7 +254,7 @@ fn each_stage_has_its_own_copy_of_the_pipelines_policy() {
     });
 }
 
-/// The handler would be retried for ever, or for hours. Later stages don't get its event.
+/// The handler would be retried forever, or for hours. Downstream stages don't get its event.
 #[test]
 fn a_halt_ends_an_endless_retry() {
     for pause in [Duration::ZERO, Duration::from_secs(3_600)] {

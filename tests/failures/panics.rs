@@ -1,4 +1,4 @@
-//! What remains after a failure, and failures in rare places: life-cycle calls, error policies, payloads, and
+//! What remains after a failure, and failures in rare places: lifecycle calls, error policies, payloads, and
 //! several at once.
 
 use std::fmt;

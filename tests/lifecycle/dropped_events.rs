@@ -9,8 +9,8 @@ use crate::common::{Gate, until, within};
 use disruptor_pipeline::dynamic::{OnDrop, Stage};
 use disruptor_pipeline::{Builder, PollError, Sequence, disruptor};
 
-/// Counts references, like the sender that must be dropped before the receiver of an answer learns of the
-/// end.
+/// A reference count that stands in for a response channel's sender, which must be dropped for the receiver
+/// to notice the shutdown.
 type Answer = Arc<()>;
 
 #[derive(Default)]

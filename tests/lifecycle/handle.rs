@@ -163,7 +163,7 @@ fn joins_with_a_live_producer() {
     let pipeline = disruptor! { name: "orders"; < count > };
     let (producer, running) = pipeline.spawn().expect("starts");
     let monitor = running.monitor();
-    // Ends the pipeline, which in a user's program would wait for ever.
+    // Ends the pipeline, which in a user's program would wait forever.
     thread::spawn(move || {
         thread::sleep(Duration::from_secs(4));
         monitor.drain();

@@ -1,5 +1,5 @@
-//! Idle stages and producers: those that park use no processor time, every wait notices the end, and handlers
-//! learn of timeouts.
+//! Idle stages and producers: those that park use no CPU time, every wait notices the end, and handlers are
+//! notified of timeouts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor
 /// How long no event comes.
 const QUIET: Duration = Duration::from_millis(400);
 
-/// Returns the number of threads whose names begin with `prefix`, and their processor time.
+/// Returns the number of threads whose names begin with `prefix`, and their CPU time.
 #[cfg(target_os = "linux")]
 fn processor_time(prefix: &str) -> (usize, Duration) {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
@@ -31,8 +31,7 @@ fn processor_time(prefix: &str) -> (usize, Duration) {
     ours.fold((0, Duration::ZERO), |(count, sum), time| (count + 1, sum + time))
 }
 
-/// Waits until the given threads use almost no processor time. On a busy machine it can take long until they
-/// park.
+/// Waits until the given threads use almost no CPU time. On a busy machine it can take long until they park.
 #[cfg(target_os = "linux")]
 fn until_parked(threads: usize, prefix: &str) {
     until(&format!("{prefix} parks"), || {
@@ -291,7 +290,7 @@ impl HandlerMut<i64> for TimeoutCounter {
 
 const SHORT_LIMIT: Duration = Duration::from_millis(2);
 
-/// Fused, later and writing stages learn of timeouts, too; a stage whose wait strategy has no timeout
+/// Fused, downstream and writing stages are notified of timeouts, too; a stage whose wait strategy has no timeout
 /// doesn't.
 #[test]
 fn handlers_learn_of_timeouts() {
@@ -395,8 +394,8 @@ fn the_timeout_option_tells_closures_of_timeouts() {
     });
 }
 
-/// Each event takes its producer so long that the stage parks meanwhile. The producer has claimed many at
-/// once, so no claim wakes it.
+/// The producer takes so long over each event that the stage parks meanwhile. It has claimed many slots at
+/// once, so no new claim wakes the stage.
 #[test]
 fn event_is_handled_while_the_next_one_is_written() {
     within("slow writes", || {

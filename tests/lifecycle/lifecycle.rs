@@ -13,7 +13,7 @@ use disruptor_pipeline::{
     disruptor,
 };
 
-/// A short time to wait, on whose length no result depends.
+/// A short timeout. No result depends on its length.
 const SOON: Duration = Duration::from_millis(20);
 
 /// Counts events, of which some wait at a gate.
@@ -143,7 +143,7 @@ macro_rules! halt_during_a_write {
         // The claim was granted before the halt.
         let mut producer = publishing.join().expect("no panic").expect("claimed before the halt");
         middle.open();
-        // The stages must end without a `join` or a refused call that would make them look.
+        // The stages must stop without being prompted by a `join` or a rejected call.
         until_ended(&running.monitor());
         assert_eq!(first.handled(), 5);
         assert!(assert_closed!(producer).is_halted());

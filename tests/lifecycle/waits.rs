@@ -1,4 +1,4 @@
-//! Wait strategies of users: every answer is safe at any moment, and so is a panic.
+//! Custom wait strategies: every return value is safe at any moment, and so is a panic.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -122,7 +122,7 @@ impl Wait for PanickingWait {
 }
 
 /// One of several producers has claimed a slot and panics before it can write there. Its claim becomes a gap
-/// when the slot is free, and the other producers go on.
+/// when the slot is free, and the other producers continue.
 #[test]
 fn a_panic_in_a_producers_wait_leaves_the_pipeline_open() {
     within("a producer's wait that panics", || {

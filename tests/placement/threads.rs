@@ -177,7 +177,7 @@ fn threads_of_unnamed_pipelines_are_named_after_their_stage() {
     assert_eq!(seen.as_deref(), Some("risk"));
 }
 
-/// The standard library panics at such a name. The threads that already run must end, not wait for ever.
+/// The standard library panics at such a name. The threads that already run must end, not wait forever.
 #[test]
 fn a_thread_name_with_a_nul_byte_is_an_error() {
     macro_rules! pipeline {

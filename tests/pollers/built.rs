@@ -72,7 +72,7 @@ fn a_poll_marks_only_the_events_as_handled_that_its_closure_accepted() {
             panic!("{failed:?}")
         };
         assert_eq!((error.to_string(), poller.next_sequence()), ("no".to_owned(), 4));
-        // The closure panics at the sixth event, so the fifth counts as handled and the sixth comes again.
+        // The closure panics at the sixth event, so the fifth counts as handled and the sixth is redelivered.
         let panicked =
             catch_unwind(AssertUnwindSafe(|| poller.poll(|event, _, _| assert!(*event != 5, "five"))));
         assert!(panicked.is_err());
@@ -128,7 +128,7 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
     });
 }
 
-/// In another library, a dropped poller leaves the ring full for ever.
+/// In another library, a dropped poller leaves the ring full forever.
 #[test]
 fn a_dropped_poller_does_not_hold_back_producers() {
     within("released", || {

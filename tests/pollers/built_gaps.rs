@@ -54,8 +54,8 @@ fn a_poller_omits_gaps() {
     });
 }
 
-/// The released poller has seen a gap. The first later stage has passed it, and the second hasn't reached it
-/// yet.
+/// The released poller has seen a gap. The first downstream stage has passed it, and the second hasn't
+/// reached it yet.
 #[test]
 fn later_stages_omit_gaps_that_a_released_poller_has_seen() {
     within("gaps before the release", || {

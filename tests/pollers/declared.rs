@@ -98,8 +98,8 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
     });
 }
 
-/// In another library, a dropped poller leaves the ring full for ever. Here the producer waits for a free
-/// slot when the poller is dropped.
+/// In another library, a dropped poller leaves the ring full forever. Here the producer waits for a free slot
+/// when the poller is dropped.
 #[test]
 fn a_dropped_declared_poller_does_not_hold_back_producers() {
     macro_rules! scenario {
@@ -290,8 +290,8 @@ fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
     });
 }
 
-/// After a failure, later stages end where the poller ended, even though a dropped poller would have been
-/// released.
+/// After a failure, downstream stages end where the poller ended, even though a dropped poller would have
+/// been released.
 #[test]
 fn a_poller_reports_failures_and_halts() {
     within("errors of a poller", || {

@@ -1,4 +1,4 @@
-//! Panics while an event is written: no stage handles the half-written event, and all threads go on.
+//! Panics while an event is written: no stage handles the half-written event, and all threads continue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread;

@@ -1,4 +1,4 @@
-//! Publishing: single events, batches, claims, time limits, full rings, and panics while an event is written.
+//! Publishing: single events, batches, claims, timeouts, full rings, and panics while an event is written.
 #![forbid(unsafe_code)]
 
 #[macro_use]

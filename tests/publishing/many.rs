@@ -32,8 +32,8 @@ fn publish_each_length(producer: &mut impl Publisher<Event = i64>) -> i64 {
     next
 }
 
-/// Does the same in batches. In the ring of 2,048 slots a single producer reserves room for sixteen batches
-/// at a time.
+/// Like `publish_each_length`, in batches. In the ring of 2,048 slots, a single producer reserves room for
+/// sixteen batches at a time.
 fn publish_batches_of_each_length(producer: &mut impl Publisher<Event = i64>) -> i64 {
     let (ring, mut next) = (producer.ring_size(), 0);
     for size in [1, 2, 7, 8].into_iter().filter(|size| *size <= ring) {
@@ -180,7 +180,7 @@ fn publish_batches_without_end(
 
 macro_rules! end_while_publishing {
     ($producers:ident, $ring:tt) => {{
-        // A producer looks for the end once for every thirty-two events, or sixteen batches of two.
+        // A producer checks for shutdown once every thirty-two events, or sixteen batches of two.
         end_while_publishing!($producers, $ring, publish_each_without_end);
         end_while_publishing!($producers, $ring, publish_batches_without_end);
     }};

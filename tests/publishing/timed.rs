@@ -1,4 +1,4 @@
-//! Publishing with a time limit: a timeout publishes nothing, and a free slot or the end of the pipeline ends
+//! Publishing with a timeout: a timeout publishes nothing, and a free slot or the end of the pipeline ends
 //! the wait early.
 
 use std::thread;
@@ -180,7 +180,7 @@ fn the_time_limit_covers_all_last_stages_together() {
     });
 }
 
-/// A producer that times out has claimed nothing, so the others go on and no gap is left.
+/// A producer that times out has claimed nothing, so the others continue and no gap is left.
 #[test]
 fn a_producer_that_times_out_leaves_no_gap() {
     within("timeouts beside other producers", || {

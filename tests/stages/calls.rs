@@ -1,9 +1,9 @@
-//! The life-cycle calls of a handler: their order and their number.
+//! The lifecycle calls of a handler: their order and their number.
 
 use crate::common::{Gate, until, within};
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor};
 
-/// Records the life-cycle calls of a handler and asserts their order.
+/// Records the lifecycle calls of a handler and asserts their order.
 #[derive(Default)]
 struct CallLog {
     /// The size of the largest batch that the handler may get.

@@ -1,4 +1,4 @@
-//! Stages that withhold events: which events later stages see, and where their batches end.
+//! Stages that withhold events: which events downstream stages see, and where their batches end.
 
 use std::sync::{Arc, Mutex};
 
@@ -116,7 +116,7 @@ fn a_function_that_returns_a_filter_withholds_events() {
     };);
 }
 
-/// A handler with life-cycle calls that withholds even sequences.
+/// A handler with lifecycle calls that withholds even sequences.
 struct Odds {
     gate: Gate,
     last: Sequence,
@@ -353,7 +353,8 @@ fn a_poller_omits_withheld_events() {
             assert!(last, "the last event that is seen closes the batch");
         }
         assert_eq!(seen, odd(80));
-        // After the poller is dropped, the later stage goes on and still doesn't see the withheld events.
+        // After the poller is dropped, the downstream stage continues and still doesn't see the withheld
+        // events.
         (80..90).for_each(|event| producer.publish(|slot| *slot = event).map(drop).expect("open"));
         drop((polled, producer));
         running.join().map(drop).expect("no stage fails");
@@ -402,7 +403,7 @@ fn an_early_release_does_not_show_withheld_events() {
     assert_eq!(Release::default(), Release::AtEnd);
 }
 
-/// With `skip`, later stages read fields that an older event left in the slot: a wrong price without any
+/// With `skip`, downstream stages read fields that an older event left in the slot: a wrong price without any
 /// warning.
 #[test]
 fn skip_shows_stale_fields_to_later_stages_and_withhold_hides_the_event() {

@@ -18,7 +18,8 @@ const FAILS_AT: Sequence = 11;
 /// The number of events that fit into the ring once a stage has failed at `FAILS_AT`.
 const CAPACITY: i64 = FAILS_AT + RING;
 
-/// The stages of `a + b -> (c, d + e) -> f`: name, stages before it, and stages that can't go on without it.
+/// The stages of `a + b -> (c, d + e) -> f`: name, stages before it, and stages that can't continue without
+/// it.
 const STAGES: [(&str, &[usize], &[usize]); 6] = [
     ("a", &[], &[1, 2, 3, 4, 5]),
     ("b", &[0], &[2, 3, 4, 5]),

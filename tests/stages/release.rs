@@ -1,5 +1,5 @@
-//! Handlers that release the first events of a batch early: later stages go on with those, and see none of
-//! the rest.
+//! Handlers that release the first events of a batch early: downstream stages continue with those, and see
+//! none of the rest.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex};
@@ -269,7 +269,7 @@ fn a_fused_stage_releases_events_early() {
     });
 }
 
-/// Each worker releases its own events, and later stages wait for the slowest worker.
+/// Each worker releases its own events, and downstream stages wait for the slowest worker.
 #[test]
 fn shard_workers_release_events_early() {
     within("workers", || {
@@ -291,8 +291,8 @@ fn shard_workers_release_events_early() {
         (0..8).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
         first.open();
         slow.middle_gate.reached();
-        // The worker of the odd events has handled them all. That of the even events has released them up to
-        // 4 and waits at 6.
+        // The worker for odd events has handled them all. The worker for even events has released them up to
+        // 4, and waits at 6.
         until("the later stage goes on", || cursor("after") == 5);
         assert_eq!((cursor("worker"), cursor("after")), (5, 5));
         slow.middle_gate.open();

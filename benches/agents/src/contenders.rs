@@ -62,7 +62,7 @@ fn timed<P: Send>(
     Ok((all * load.agents) as f64 / elapsed.as_secs_f64() / 1e6)
 }
 
-/// Adds up prices. The sum is shown when it is dropped, so that counting costs every contender the same.
+/// Adds up prices. The sum is published on drop, so that counting costs every contender the same.
 struct Sum(u64, Arc<AtomicU64>);
 
 impl Drop for Sum {
@@ -167,9 +167,9 @@ impl Actor for Adder {
     }
 }
 
-/// Actors have a queue without limits each, and no call for several messages.
+/// Each actor has an unbounded queue, and there is no batch send.
 pub(crate) fn ractor(load: &Load, messages: u64) -> Result<f64, Box<dyn Error>> {
-    // It takes much longer, and the rate doesn't depend on the number.
+    // ractor is much slower, and its rate doesn't depend on the message count.
     let messages = messages / 10;
     let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
     let total = Arc::new(AtomicU64::new(0));

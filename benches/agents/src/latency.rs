@@ -1,4 +1,4 @@
-//! The time until an agent has a message, at a steady rate, beside a stage of a pipeline.
+//! Delivery latency to an agent at a steady rate, compared with a stage of a declared pipeline.
 
 use std::error::Error;
 use std::sync::mpsc::{Sender, channel};
@@ -55,8 +55,8 @@ fn nanos(started: Instant) -> u64 {
     started.elapsed().as_nanos() as u64
 }
 
-/// Publishes messages at the rate. Each has the time at which it should be sent, so that a late publisher
-/// counts, too.
+/// Publishes messages at the given rate. Each carries its scheduled send time, so that a late publisher adds
+/// to the latency.
 fn offer(started: Instant, mut publish: impl FnMut(Trade)) {
     let begun = nanos(started);
     for number in 0..MESSAGES {

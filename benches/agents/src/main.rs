@@ -1,5 +1,5 @@
-//! Measures agents in memory beside a pipeline of the runtime, actors of `ractor` and tokio's broadcast
-//! channel, in interleaved rounds.
+//! Compares in-memory agents with a declared pipeline, `ractor` actors and tokio's broadcast channel, in
+//! interleaved rounds.
 //!
 //! ```text
 //! cd benches/agents && cargo run --release -- [ROUNDS [ONLY [CONTENDER]]]

@@ -1,7 +1,7 @@
 //! Round trips over two rings, with all contenders in one group: `cargo bench --bench latency`.
 //!
-//! Criterion says how many round trips it wants, and gets their median as the time of each. The program
-//! `latency` prints whole distributions.
+//! Criterion chooses the number of round trips, and is given their median as the time of each. The binary
+//! `latency` prints full distributions.
 
 use std::time::Duration;
 

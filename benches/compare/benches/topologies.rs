@@ -1,9 +1,8 @@
 //! All shapes, with one group for each: `cargo bench --bench topologies`, and `-- SHAPE/` to select one.
 //!
-//! An iteration is a run of a fixed number of events. Its time reaches from the first publication to the last
-//! event of the last stage, so it does not include starting the threads. On a machine with few cores, earlier
-//! runs in the same process can slow down later ones. To compare contenders there, start separate processes
-//! in turns.
+//! An iteration is a run with a fixed number of events. It is timed from the first publication to the last
+//! event of the last stage, which excludes starting the threads. With few cores, earlier runs in the same
+//! process can slow down later ones, so compare contenders there by alternating separate processes.
 
 use std::time::Duration;
 

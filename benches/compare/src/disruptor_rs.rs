@@ -34,8 +34,8 @@ impl WaitStrategy for Yielding {
     }
 }
 
-/// A wait that yields only after a hundred polls, as [`YieldLater`](crate::shape::YieldLater) does. A
-/// strategy learns only which sequence it waits for, so each thread counts its own polls.
+/// A wait strategy that yields only after a hundred polls, like [`YieldLater`](crate::shape::YieldLater). A
+/// strategy is only told which sequence it waits for, so each thread counts its own polls.
 #[derive(Clone, Copy)]
 pub(crate) struct YieldingLater;
 

@@ -63,7 +63,7 @@ const HOUR: u64 = 3_600_000_000_000;
 pub struct Latencies(Histogram<u64>);
 
 impl Latencies {
-    /// Returns the latency that this part of the events did not exceed, to three digits.
+    /// Returns the latency at this quantile, to three significant digits.
     #[must_use]
     pub fn quantile(&self, part: f64) -> u64 {
         self.0.value_at_quantile(part)
@@ -81,7 +81,7 @@ impl Latencies {
         self.0.len()
     }
 
-    /// The histogram reaches from a nanosecond to an hour, with three digits.
+    /// The histogram covers one nanosecond to one hour, with three significant digits.
     fn new() -> Self {
         Self(Histogram::new_with_bounds(1, HOUR, 3).expect("bounds in order"))
     }
@@ -91,8 +91,8 @@ impl Latencies {
         self.0.saturating_record(latency.max(1) as u64);
     }
 
-    /// Adds a latency where an event was expected every `interval` nanoseconds. A longer latency would have
-    /// delayed further events, so it adds theirs, too.
+    /// Records a latency with correction for coordinated omission, given that an event was expected every
+    /// `interval` nanoseconds.
     fn record_expecting(&mut self, latency: i64, interval: i64) {
         let latency = (latency.max(1) as u64).min(HOUR);
         self.0.record_correct(latency, interval as u64).expect("within the bounds");

@@ -2,7 +2,7 @@
 //! the result.
 //!
 //! Every contender moves the same events through rings or queues of the same size, with the same work in each
-//! stage. The time reaches from the first publication to the last event of the last stage.
+//! stage. A run is timed from the first publication to the last event of the last stage.
 //!
 //! ```sh
 //! cd benches/compare
@@ -14,8 +14,8 @@
 //! cargo bench                                                         # everything, with criterion
 //! ```
 //!
-//! A single figure means little on a machine that also does other work. Start the contenders in turns, and
-//! compare the rounds.
+//! A single result means little on a shared machine. Alternate the contenders, and compare them round by
+//! round.
 //!
 //! | file | content |
 //! |---|---|
@@ -60,21 +60,21 @@ use latency::Latencies;
 /// The result of a run: how long it took, or what was wrong.
 pub type Outcome = checked::Outcome;
 
-/// The largest number of events in a run.
-const MOST: i64 = 1 << 40;
+/// The maximum number of events in a run.
+const MAX_EVENTS: i64 = 1 << 40;
 
 /// Runs a shape with a contender and this many events. Returns the time from the first publication to the
 /// last event of the last stage. Without a `wait`, the contender uses its default.
 ///
 /// # Errors
-/// Returns a text if the contender doesn't exist, lacks the shape or the wait, or gets a wrong result, or if
-/// `events` is out of range.
+/// Returns an error message if the contender doesn't exist, lacks the shape or the wait, or gets a wrong
+/// result, or if `events` is out of range.
 pub fn run(contender: &str, shape: Shape, events: i64, wait: Option<Waiting>) -> Outcome {
     let (found, wait) = find(contender, wait)?;
     if !found.shapes.contains(&shape) {
         return Err(format!("`{contender}` has no shape `{shape}`; `contender --list` prints all shapes"));
     }
-    in_range("events", events, MOST)?;
+    in_range("events", events, MAX_EVENTS)?;
     (found.run)(shape, events, wait)
 }
 
@@ -82,7 +82,7 @@ pub fn run(contender: &str, shape: Shape, events: i64, wait: Option<Waiting>) ->
 /// Returns the time, as [`run`] does.
 ///
 /// # Errors
-/// Returns a text if the sum is wrong.
+/// Returns an error message if the sum is wrong.
 pub fn apart(events: i64, producers: i64) -> Outcome {
     own::apart::sequencer::<1, _>(events, producers, Yielding::default())
 }
@@ -90,11 +90,11 @@ pub fn apart(events: i64, producers: i64) -> Outcome {
 /// Measures the latencies of `events` round trips over two rings, with a pause of a microsecond before each.
 ///
 /// # Errors
-/// Returns a text if the contender doesn't exist, lacks the wait, or returns a wrong number, or if `events`
-/// is out of range.
+/// Returns an error message if the contender doesn't exist, lacks the wait, or returns a wrong number, or if
+/// `events` is out of range.
 pub fn ping_pong(contender: &str, events: i64, wait: Option<Waiting>) -> Result<Latencies, String> {
     let (found, wait) = find(contender, wait)?;
-    in_range("round trips", events, MOST)?;
+    in_range("round trips", events, MAX_EVENTS)?;
     measure(found, Load::PingPong(events), wait)
 }
 
@@ -102,8 +102,8 @@ pub fn ping_pong(contender: &str, events: i64, wait: Option<Waiting>) -> Result<
 /// whether or not earlier ones are handled.
 ///
 /// # Errors
-/// Returns a text if the contender doesn't exist, lacks the wait, or changes the order of the events, or if a
-/// number is out of range.
+/// Returns an error message if the contender doesn't exist, lacks the wait, or changes the order of the
+/// events, or if a number is out of range.
 pub fn load(contender: &str, rate: i64, seconds: i64, wait: Option<Waiting>) -> Result<Latencies, String> {
     let (found, wait) = find(contender, wait)?;
     in_range("events a second", rate, 1_000_000_000)?;

@@ -38,7 +38,7 @@ fn with<W: Wait + Clone>(shape: Shape, events: i64, wait: W) -> Outcome {
 }
 
 /// Runs a shape with several producers and a ring for each. The events of different producers then have no
-/// common order.
+/// total order.
 pub(crate) fn run_apart(shape: Shape, events: i64, wait: Waiting) -> Outcome {
     match wait {
         Waiting::SpinHint => with_rings(shape, events, SpinHint),

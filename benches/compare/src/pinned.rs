@@ -1,4 +1,4 @@
-//! Two threads, each on its own processor, as the system counts them.
+//! Two threads, each pinned to its own logical CPU.
 
 use std::thread;
 

@@ -3,7 +3,7 @@
 //! All threads wait in the way that the other contenders do: they yield or spin. With the channels' own
 //! blocking calls, which park, the benchmark would measure wake-ups. Events are copied from queue to queue,
 //! so a fan-out sends each event several times. If a queue takes only one producer, each producer gets its
-//! own queue, and the stage reads them in turns.
+//! own queue, and the stage reads them in turn.
 
 mod channels;
 mod rtrb;

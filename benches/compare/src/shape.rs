@@ -113,7 +113,7 @@ pub enum Waiting {
     /// It yields to other threads.
     #[default]
     Yielding,
-    /// It polls again at once, with the processor's spin hint in between.
+    /// It polls again at once, with the CPU's spin hint in between.
     SpinHint,
 }
 
@@ -147,7 +147,7 @@ pub(crate) trait Pause: Copy + Send + Sync + 'static {
         self.pause();
     }
 
-    /// Pauses after a batch of this many events that were there at once, and after which there were no more.
+    /// Called after a batch of this many events, if no further events were available.
     #[inline(always)]
     fn rest(self, _events: usize) {}
 }
@@ -180,8 +180,8 @@ impl Pause for YieldLater {
 }
 
 /// `P` with a rest after small batches, for two threads that may each have a core. Without the rest they run
-/// in step, at the speed at which cache lines move between the cores. A stage of this project rests when it
-/// finds that this helps; here it always does.
+/// in lockstep, limited by core-to-core latency. This project's stages rest when they measure a gain; this
+/// one always rests.
 #[derive(Clone, Copy)]
 pub(crate) struct Resting<P>(pub(crate) P);
 

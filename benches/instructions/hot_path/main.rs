@@ -1,7 +1,7 @@
 //! Counts the instructions of the hot path. Each bench runs in its own process, under valgrind.
 //!
 //! Times vary from run to run, but these counts are repeatable if no thread waits. So the ring has room for
-//! all events, a stage starts when earlier stages have handled everything, and every poll finds an event.
+//! all events, a stage starts when upstream stages have handled everything, and every poll finds an event.
 //! `instructions::MEASURES` says how each bench is counted.
 
 #![forbid(unsafe_code)]

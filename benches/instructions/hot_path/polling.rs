@@ -1,7 +1,7 @@
 //! The cost of a poll that finds many events, and of one that finds a single event.
 //!
 //! The main thread polls every stage as soon as there is an event for it. Every poll therefore has to read
-//! the progress of the earlier stages again.
+//! the progress of the upstream stages again.
 
 use disruptor_pipeline::{Poll, disruptor};
 use gungraun::{library_benchmark, library_benchmark_group};

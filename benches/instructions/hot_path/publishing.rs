@@ -24,7 +24,7 @@ macro_rules! published {
             event: $event;
             ring: RING;
             producers: $producers;
-            // The stage sleeps in a system call that producers don't know of, so they have nobody to wake.
+            // The stage sleeps in a system call outside its wait strategy, so producers have nobody to wake.
             sum {
                 wait: $wait::default(),
                 start: move |_| while held.read(&mut [0]).expect("it is open") > 0 {}

@@ -1,9 +1,9 @@
 //! The cost of an event, and of a batch, on the thread of a stage.
 //!
-//! Each bench has two pipelines of the same kind at the same time, and the second one has more events. Their
-//! difference leaves out the other costs of a thread. No stage waits while it is counted: it is held until
-//! all events are published and earlier stages have handled them. The producer is dropped only afterwards,
-//! because a stage that sees the end of the stream checks more before each batch.
+//! Each bench runs two pipelines of the same kind at once, the second with more events. Subtracting their
+//! counts cancels a thread's fixed costs. No stage waits while it is counted: it is held until all events are
+//! published and its upstream stages have handled them. The producer is dropped only afterwards, because a
+//! stage that sees the shutdown does extra checks before each batch.
 
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
 use std::sync::Arc;

@@ -1,13 +1,13 @@
-//! The committed baseline: the file, and the comparison of new figures with it.
+//! The committed baseline: the file, and the comparison of new results with it.
 
 use std::fmt::Write as _;
 
 use super::counts::Figure;
 
-/// The growth of a figure that is allowed, in percent.
+/// The growth of a result that is allowed, in percent.
 pub const TOLERANCE: f64 = 3.0;
 
-/// The rounding error of the arithmetic, which may come on top.
+/// An allowance for floating-point rounding, on top of the tolerance.
 const ROUNDING: f64 = 1e-6;
 
 /// The command that writes a new baseline.
@@ -18,7 +18,7 @@ pub const ACCEPT: &str = "ci/instructions --accept";
 pub struct Baseline {
     /// The compiler, as [`compiler`] returns it.
     pub compiler: String,
-    /// The name and the figure of each measure.
+    /// The name and the result of each measure.
     pub figures: Vec<(String, f64)>,
 }
 
@@ -33,7 +33,7 @@ impl Baseline {
     /// Reads the file.
     ///
     /// # Errors
-    /// Returns a text that names the wrong line and the remedy.
+    /// Returns a message with the invalid line and a hint.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut lines =
             text.lines().enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -54,12 +54,12 @@ impl Baseline {
         Ok(Self { compiler: compiler.to_owned(), figures: figures.collect::<Result<_, _>>()? })
     }
 
-    /// Returns the figure of a measure.
+    /// Returns the result of a measure.
     pub fn figure(&self, name: &str) -> Option<f64> {
         self.figures.iter().find(|(measure, _)| measure == name).map(|(_, figure)| *figure)
     }
 
-    /// Returns a sentence for each figure that has grown by more than [`TOLERANCE`], and for each measure
+    /// Returns a sentence for each result that has grown by more than [`TOLERANCE`], and for each measure
     /// that is missing on one side.
     pub fn faults(&self, figures: &[Figure]) -> Vec<String> {
         let mut faults = Vec::new();
@@ -92,7 +92,7 @@ pub fn grown(was: f64, is: f64) -> f64 {
     (is - was) / was * 100.0
 }
 
-/// Returns the text of a baseline with these figures.
+/// Returns the text of a baseline with these results.
 pub fn written(compiler: &str, figures: &[Figure]) -> String {
     let mut text = format!(
         "# Instructions of the hot path, counted by valgrind. `{ACCEPT}` writes this file.\n\
@@ -105,7 +105,7 @@ pub fn written(compiler: &str, figures: &[Figure]) -> String {
     text
 }
 
-/// Returns the figures as a table for the documentation.
+/// Returns the results as a table for the documentation.
 pub fn table(figures: &[Figure]) -> String {
     let mut text = "| measure | instructions | what is counted |\n|---|---|---|\n".to_owned();
     for (measure, figure) in figures {
@@ -121,7 +121,7 @@ const END: &str = "<!-- end of counted instructions -->\n";
 /// Returns the page with this table between its marks.
 ///
 /// # Errors
-/// Returns a text if the page has no marks.
+/// Returns an error message if the page has no marks.
 pub fn with_table(page: &str, table: &str) -> Result<String, String> {
     let parts = page.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let Some((before, after)) = parts else {

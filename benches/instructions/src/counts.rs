@@ -1,4 +1,4 @@
-//! Turns the counts of the benches into figures.
+//! Turns the counts of the benches into results.
 
 use super::measures::{Counted, MEASURES, Measure};
 
@@ -13,13 +13,13 @@ pub struct Counts {
     pub threads: Vec<(usize, u64)>,
 }
 
-/// A measure with its figure, which is rounded to hundredths, as in the baseline.
+/// A measure with its result, which is rounded to hundredths, as in the baseline.
 pub type Figure = (&'static Measure, f64);
 
-/// Returns the figure of every measure: the mean of `events` events or polls.
+/// Returns the result of every measure: the mean of `events` events or polls.
 ///
 /// # Errors
-/// Returns a text that says which count is missing.
+/// Returns an error message that says which count is missing.
 pub fn figures(counts: &[Counts], events: u64) -> Result<Vec<Figure>, String> {
     MEASURES.iter().map(|measure| Ok((measure, rounded(figure(measure.name, counts, events)?)))).collect()
 }

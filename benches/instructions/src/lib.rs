@@ -1,4 +1,4 @@
-//! Counted instructions of the hot path: the measures, their figures and the baseline. The benches in
+//! Counted instructions of the hot path: the measures, their results and the baseline. The benches in
 //! `hot_path` count, and `check` compares.
 
 #![forbid(unsafe_code)]
@@ -14,8 +14,8 @@ pub use measures::{Counted, MEASURES, Measure};
 /// The number of events or polls behind each mean. It is a multiple of every batch size.
 pub const EVENTS: u64 = 102_400;
 
-/// The events of the smaller of two pipelines. The larger one has [`EVENTS`] more. Their difference leaves
-/// out the costs that both have once.
+/// The number of events in the smaller of two pipelines. The larger one has [`EVENTS`] more. Subtracting
+/// their counts cancels the fixed costs.
 pub const SMALL: u64 = 1_280;
 
 /// The slots of the ring. All events have room, so no producer waits.

@@ -5,15 +5,15 @@
 pub struct Measure {
     /// The name of the bench that counts it.
     pub name: &'static str,
-    /// The unit of the figure: an event, a poll or a batch.
+    /// The unit of the result: an event, a poll or a batch.
     pub each: &'static str,
     /// What is counted.
     pub what: &'static str,
-    /// How the counts become a figure.
+    /// How the counts become a result.
     pub counted: Counted,
 }
 
-/// How the counts of a bench become a figure.
+/// How the counts of a bench become a result.
 #[derive(Clone, Copy, Debug)]
 pub enum Counted {
     /// The mean of all counted instructions. The bench does the same thing [`EVENTS`](crate::EVENTS) times.
@@ -21,8 +21,7 @@ pub enum Counted {
     /// The difference between two threads, given by their numbers, where the main thread is 1. The second
     /// thread has handled [`EVENTS`](crate::EVENTS) more events than the first.
     Threads(usize, usize),
-    /// The cost of a batch without its events. It follows from two measures of the same event, with batches
-    /// of these sizes.
+    /// The cost of a batch without its events, derived from two per-event measures with these batch sizes.
     Batches([(&'static str, u32); 2]),
 }
 

@@ -35,7 +35,7 @@ pub fn sync<const N: usize>(place: &Path) -> Outcome<Figure> {
     Ok(meter.microseconds(writes))
 }
 
-/// Memory in huge pages, if the system has them. The device reads it in place, in few pieces.
+/// Memory in huge pages, if available. The device reads it directly, in a few large chunks.
 struct Pages(MmapMut);
 
 impl Pages {
@@ -55,7 +55,7 @@ impl Pages {
     }
 }
 
-/// Opens the file for writes that bypass the system's cache. Returns `None` if the system refuses.
+/// Opens the file for writes that bypass the page cache. Returns `None` if the OS refuses.
 fn opened_directly(place: &Path, flags: OFlags) -> Outcome<Option<File>> {
     drop(filled(place)?);
     let flags = (OFlags::DIRECT | flags).bits().cast_signed();
@@ -64,8 +64,8 @@ fn opened_directly(place: &Path, flags: OFlags) -> Outcome<Option<File>> {
 
 const REFUSED: Figure = Figure { value: f64::NAN, processor: f64::NAN };
 
-/// Measures a durable write of 8 MiB that bypasses the system's cache, in microseconds. Returns NaN if the
-/// system refuses.
+/// Measures a durable write of 8 MiB that bypasses the page cache, in microseconds. Returns NaN if the OS
+/// refuses.
 pub fn sync_direct(place: &Path) -> Outcome<Figure> {
     let Some(file) = opened_directly(place, OFlags::DSYNC)? else { return Ok(REFUSED) };
     let pages = Pages::new()?;
@@ -78,7 +78,7 @@ pub fn sync_direct(place: &Path) -> Outcome<Figure> {
     Ok(meter.microseconds(writes))
 }
 
-/// Measures such writes of 1 MiB, two at a time, with one sync at the end. Returns NaN if the system refuses.
+/// Measures such writes of 1 MiB, two at a time, with one sync at the end. Returns NaN if the OS refuses.
 pub fn write_direct(place: &Path) -> Outcome<Figure> {
     const PIECE: u64 = 1 << 20;
     let Some(file) = opened_directly(place, OFlags::empty())? else { return Ok(REFUSED) };

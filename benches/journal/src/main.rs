@@ -8,11 +8,10 @@
 //! unless a name says otherwise. Direct writes to the device (`O_DIRECT`) come from memory in huge pages, as
 //! those of the journal do.
 //!
-//! The last column shows how much of the machine other processes used meanwhile. A thread that sleeps in a
-//! sync gets its processor back late if others compute: up to 4 ms later on a kernel that doesn't preempt.
-//! Neither the device nor the journal is slow then. So compare the ratios of the rounds (the median and the
-//! best one), the best rates, and the processor time of an event, on which other processes have little
-//! effect.
+//! The last column shows how much CPU other processes used meanwhile. Under load, a thread that sleeps in a
+//! sync is rescheduled late: by up to 4 ms on a non-preemptive kernel. That is no fault of the device or the
+//! journal. So compare the ratios within rounds (median and best), the best rates, and the CPU time per
+//! event, which other processes hardly affect.
 
 mod device;
 mod meter;
@@ -40,7 +39,7 @@ const FLIGHT: u64 = 64;
 /// How long a closed loop runs.
 const SLICE: Duration = Duration::from_millis(500);
 
-/// Returns a figure. It gets a directory of its own.
+/// Returns a result. It gets a directory of its own.
 type Measure = fn(&Path) -> Outcome<Figure>;
 
 /// The measures with their names. The first of a group is compared with the others.
@@ -81,7 +80,7 @@ fn main() -> Outcome<()> {
     let only = arguments.next().unwrap_or_default();
     let scratch = tempfile::tempdir_in(directory)?;
     let measures: Vec<_> = MEASURES.iter().filter(|(name, _)| name.contains(&only)).collect();
-    // For each measure and each round: the figure, and the part of the machine that others used.
+    // For each measure and each round: the result, and the share of the machine that others used.
     let mut figures = vec![Vec::new(); measures.len()];
     for round in 0..rounds {
         for ((name, measure), figures) in measures.iter().zip(&mut figures) {

@@ -1,4 +1,4 @@
-//! Meters: the time and the processor time of a measure, and the load by other processes.
+//! Meters: the time and the CPU time of a measure, and the load by other processes.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use crate::Outcome;
 pub struct Figure {
     /// M events/s, or the unit that the measure's name has.
     pub value: f64,
-    /// The processor time of each event or step, in nanoseconds. It includes all threads of this process, and
-    /// the system's work for them.
+    /// The CPU time of each event or step, in nanoseconds. It includes all threads of this process, and the
+    /// OS's work for them.
     pub processor: f64,
 }
 
@@ -23,7 +23,7 @@ pub struct Meter {
     processor: Duration,
 }
 
-/// Returns the processor time that this process has used.
+/// Returns the CPU time that this process has used.
 fn processor() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
@@ -59,7 +59,7 @@ impl Meter {
     }
 }
 
-/// The processor time that was used up to a moment.
+/// The CPU time that was used up to a moment.
 pub struct Processors {
     at: Instant,
     /// The time of all processes, in ticks.
@@ -83,7 +83,7 @@ impl Processors {
         Ok(Self { at: Instant::now(), busy, own: processor() })
     }
 
-    /// Returns the part of all processors that other processes have used since then, from 0 to 1.
+    /// Returns the share of all processors that other processes have used since then, from 0 to 1.
     pub fn others(&self) -> Outcome<f64> {
         let now = Self::now()?;
         let busy = (now.busy - self.busy) as f64 / 100.0;

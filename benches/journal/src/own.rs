@@ -10,8 +10,8 @@ use disruptor_pipeline::disruptor;
 use crate::meter::{Figure, Meter};
 use crate::{BATCH, EVENT, Outcome, SLICE};
 
-/// Opens a journal, and writes until its segments have their full size and the next one is ready. The
-/// measures are about a journal that has run for a while, not about its start.
+/// Opens a journal, and writes until its segments have their full size and the next one is ready, so that the
+/// steady state is measured.
 fn open(options: Options, place: &Path) -> Outcome<Journal> {
     let directory = place.join("journal");
     let mut journal = options.open(&directory)?;
@@ -48,8 +48,8 @@ fn kept(place: &Path) -> Outcome<Journal> {
     Ok(journal)
 }
 
-/// Publishes 1 M events/s, however fast the journal is. The figure is the number of durable events, divided
-/// by the time until the last one was durable.
+/// Publishes 1 M events/s, regardless of the journal's speed. The result is the number of durable events,
+/// divided by the time until the last one was durable.
 pub fn offered(place: &Path) -> Outcome<Figure> {
     const SECONDS: u64 = 3;
     let mut journal = open(Options::new(), place)?;
@@ -100,8 +100,8 @@ fn one_by_one(mut journal: Journal) -> Outcome<Figure> {
     Ok(meter.rate(events))
 }
 
-/// A producer that publishes batches while the ring has room for them, which is for 64. Each sync covers all
-/// batches that have gathered. Both threads block while they wait, as those of the peers do.
+/// A producer that publishes batches while the ring, which holds 64 of them, has room. Each sync covers all
+/// batches that have accumulated. Both threads block while they wait, as the peers' threads do.
 pub fn ring_in_flight(place: &Path) -> Outcome<Figure> {
     by_the_ring(open(Options::new(), place)?)
 }
@@ -136,7 +136,7 @@ fn by_the_ring(mut journal: Journal) -> Outcome<Figure> {
     Ok(figure)
 }
 
-/// Batches without a sync, which the system writes when it likes.
+/// Batches without a sync, which the kernel writes back on its own schedule.
 pub fn unsynced<const N: usize>(place: &Path) -> Outcome<Figure> {
     let mut journal = open(Options::new().sync(SyncPolicy::None), place)?;
     let event = [7; N];

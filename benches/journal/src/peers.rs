@@ -1,4 +1,4 @@
-//! The peers, each used in the way that it is made for.
+//! The peers, each used as its authors intend.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -14,7 +14,7 @@ use crate::{BATCH, EVENT, Outcome, SLICE};
 fn open(place: &Path) -> Outcome<Stream> {
     let directory = place.join("stream");
     let stream = Options::new().ring(1 << 16).open(&directory)?;
-    // As for the journal, the measures are not about the start.
+    // As for the journal, measure the steady state.
     while !directory.join("journal").join(format!("{:020}.segment", 2)).exists() {
         thread::sleep(Duration::from_millis(1));
     }
@@ -90,7 +90,7 @@ fn filled(place: &Path) -> Outcome<(Stream, Consumer)> {
     Ok((stream, consumer))
 }
 
-/// Reads a stream from its start. The system has the files in memory by then, as in `replayed`.
+/// Reads a stream from its start. The files are in the page cache by then, as in `replayed`.
 pub fn catch_up(place: &Path) -> Outcome<Figure> {
     let (_stream, mut consumer) = filled(place)?;
     while consumer.next()?.is_some() {}

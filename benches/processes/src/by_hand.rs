@@ -1,5 +1,5 @@
-//! A ring in shared memory as one would write it by hand for one shape: a cursor, a position for each reader,
-//! and slots. It knows no deaths, restarts, ends or other waits.
+//! A hand-written ring in shared memory for one shape: a cursor, a position for each reader, and slots. It
+//! has no crash handling, restarts, shutdown or choice of wait strategy.
 
 use std::cell::UnsafeCell;
 use std::fs::File;

@@ -6,7 +6,7 @@
 //! cargo run --release -- 5 ping-pong      # of one
 //! ```
 //!
-//! Prints the median of each figure, and the median of the ratios of `own` to the others.
+//! Prints the median of each result, and the median of the ratios of `own` to the others.
 
 #[path = "../../../disruptor-ipc/examples/processes/own.rs"]
 mod own;
@@ -57,7 +57,7 @@ fn main() {
         let mut figures = vec![Vec::new(); CONTENDERS.len()];
         for _ in 0..rounds {
             for ((name, contender), figures) in CONTENDERS.iter().zip(&mut figures) {
-                // The slow one gets fewer events, for the same time.
+                // The slow contender gets fewer events, so that it runs about as long.
                 let events = if *name == "iceoryx2" && shape != "ping-pong" { events / 20 } else { events };
                 let figure = race::race(name, *contender, shape, events)[0];
                 remove_leftovers();

@@ -1,4 +1,4 @@
-//! The measures. Each returns one figure for a server, or none if the server has no such function.
+//! The measures. Each returns one result for a server, or none if the server has no such function.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -27,7 +27,7 @@ fn quantile(mut values: Vec<f64>, part: f64) -> f64 {
     values[((values.len() - 1) as f64 * part) as usize]
 }
 
-/// One client publishes an event, waits for the answer, and publishes the next: ms at the median.
+/// One client publishes an event, waits for the ack, and publishes the next. Returns the median in ms.
 pub(crate) fn one_client(target: &Target) -> Outcome<Option<f64>> {
     let mut connection = Connection::new(target)?;
     let request = target.publish(1, now());
@@ -49,7 +49,7 @@ pub(crate) fn batches(target: &Target) -> Outcome<Option<f64>> {
     closed_loop(target, 4, 1000, SLICE).map(|rate| Some(rate / 1e3))
 }
 
-/// Clients that each publish `batch` events, wait for the answer, and go on: events/s.
+/// Clients that each publish `batch` events, wait for the response, and continue: events/s.
 fn closed_loop(target: &Target, clients: usize, batch: usize, limit: Duration) -> Outcome<f64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request: &'static [u8] = target.publish(batch, now()).leak();
@@ -116,7 +116,7 @@ pub(crate) fn one_stream(target: &Target) -> Outcome<Option<f64>> {
     Ok(Some(2.0 / seconds))
 }
 
-/// A time from its begin to its end.
+/// A time span: its start and end.
 type Span = (u128, u128);
 
 fn milliseconds((begin, end): Span) -> f64 {
@@ -135,7 +135,7 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
             bytes += reader.read(&mut buffer[bytes..])?;
             let arrived = now();
             if kind == Kind::Redis && buffer[..bytes].ends_with(b"\r\n") {
-                // The id of the last event is where the next request goes on.
+                // The next request resumes at the id of the last event.
                 let text = String::from_utf8_lossy(&buffer[..bytes]).into_owned();
                 if let Some(id) = last_id(&text) {
                     let request = format!("XREAD BLOCK 0 STREAMS bench {id}\r\n");
@@ -182,9 +182,9 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
     Ok(arrivals.join().expect("no panic")?)
 }
 
-/// Returns the times at which the whole machine stood still, which a virtual one does when its host gives it
-/// no processor. Only a thread that goes before all others can tell them from a busy machine, so this returns
-/// `None` if the user may not have such a thread.
+/// Returns the periods in which the whole machine stalled, as a VM does when its host deschedules it. Only a
+/// real-time thread can distinguish these from a busy machine, so this returns `None` without permission for
+/// one.
 fn find_pauses(has_ended: &AtomicBool) -> Option<Vec<Span>> {
     let thread = std::fs::read_link("/proc/thread-self").ok()?;
     let chrt = Command::new("chrt").args(["--fifo", "--pid", "1"]).arg(thread.file_name()?).status();
@@ -219,7 +219,7 @@ pub(crate) fn live_late(target: &Target) -> Outcome<Option<f64>> {
     Ok(Some(quantile(live(target)?.into_iter().map(milliseconds).collect(), 0.99)))
 }
 
-/// The same, of the events that no pause of the machine has hit.
+/// The same latency, excluding events that were hit by a stall of the machine.
 pub(crate) fn live_late_without_pauses(target: &Target) -> Outcome<Option<f64>> {
     let has_ended = AtomicBool::new(false);
     let (times, pauses) = thread::scope(|scope| {

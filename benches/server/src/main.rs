@@ -20,7 +20,7 @@ use target::{Kind, Target};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Returns a figure for a server.
+/// Returns a result for a server.
 type Measure = fn(&Target) -> Outcome<Option<f64>>;
 
 const MEASURES: &[(&str, Measure)] = &[

@@ -14,7 +14,7 @@ use crate::Outcome;
 /// The size of an event without its line end.
 const EVENT: usize = 128;
 
-/// Stands before the time in each event, and nowhere else in what a server sends.
+/// Precedes the timestamp in each event, and appears nowhere else in a server's responses.
 pub(crate) const MARK: u8 = b'~';
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Target {
         Ok(stream)
     }
 
-    /// Sends a request on a connection of its own, and waits for the answer.
+    /// Sends a request on a connection of its own, and waits for the response.
     fn call(&self, request: &[u8], events: usize) -> Outcome<()> {
         Connection::new(self)?.call(request, events)
     }
@@ -131,7 +131,7 @@ impl Target {
         Ok(line.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
     }
 
-    /// Returns the processor time that the process has taken, in clock ticks of 10 ms.
+    /// Returns the CPU time that the process has taken, in clock ticks of 10 ms.
     pub(crate) fn processor(&self) -> Outcome<u64> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.process.id()))?;
         let after_name = stat.rsplit_once(')').ok_or("no name")?.1;
@@ -180,7 +180,7 @@ pub(crate) fn is_answered(kind: Kind, answer: &[u8], events: usize) -> Outcome<b
     Ok(answer.len() == head + 4 + length)
 }
 
-/// A connection that waits for its answers.
+/// A connection that waits for its responses.
 pub(crate) struct Connection {
     kind: Kind,
     stream: TcpStream,

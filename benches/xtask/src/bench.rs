@@ -19,15 +19,15 @@ use crate::rounds::{Case, measure};
 use crate::statistics::{best, rotated};
 use crate::usage::Usage;
 
-/// A JVM first warms up on rounds that don't count, so its process may take this multiple of the limit.
+/// A JVM runs warm-up rounds first, so its timeout is multiplied by this factor.
 const WARM_UP: u32 = 4;
 
-/// The number of rounds from which a JVM takes the best. Every other contender therefore gets as many runs in
-/// a round. Growth needs one, because LMAX takes no part there.
+/// A JVM reports the best of this many rounds, so every other contender gets as many runs per round. Growth
+/// needs only one, because it omits LMAX.
 const RUNS: usize = 4;
 
-/// Runs of round trips in a round, for each contender. The system interrupts one trip in a hundred, and which
-/// ones is luck; a run takes only a second.
+/// Runs of round trips per round and contender. The OS interrupts about one trip in a hundred, at random; a
+/// run takes only a second.
 const TRIPS: usize = 3;
 
 /// Everything that all sections need.
@@ -41,7 +41,8 @@ impl Bench<'_> {
     /// Measures the sections that the options name, and replaces their figures.
     ///
     /// # Errors
-    /// Says why nothing can be measured. The failure of a contender is no error, but part of the figures.
+    /// Returns why nothing can be measured. A contender's failure isn't an error; it is recorded in the
+    /// results.
     pub(crate) fn measure(&self, figures: &mut Figures) -> Result<(), String> {
         if !self.options.only.is_empty() {
             let list = self.contenders.list("contender", self.options.limit)?;
@@ -81,7 +82,7 @@ impl Bench<'_> {
         Section { conditions: self.conditions(before, &usage, &placement), anew: Vec::new(), series }
     }
 
-    /// A quick run only looks for wrong results, so the place of the cores doesn't matter.
+    /// A quick run only checks for wrong results, so the placement of the cores doesn't matter.
     fn placement(&self) -> Placement {
         if self.options.quick { Placement::any() } else { Placement::usual() }
     }
@@ -281,7 +282,7 @@ impl Bench<'_> {
     }
 
     /// The slowest contender, and its throughput in `unicast`. All contenders get the same load, so all must
-    /// be able to take it.
+    /// be able to sustain it.
     fn base(&self, throughput: Option<&Section>, list: &[(String, String)]) -> Result<(String, f64), String> {
         if self.options.quick {
             return Ok((String::new(), 0.1));
@@ -372,7 +373,7 @@ pub(crate) fn wrong(figures: &Figures) -> Vec<String> {
     wrong
 }
 
-/// The failures that count: a peer may be too slow.
+/// The failures that count. A peer's timeout doesn't.
 fn failures<'a>(contender: &str, without: &'a [String]) -> impl Iterator<Item = &'a String> {
     let own = is_own(contender);
     without.iter().filter(move |why| own || !why.contains(OUT_OF_TIME))

@@ -14,7 +14,7 @@ const OWN_SPIN: &str = "disruptor!-spin";
 pub(crate) const OWN_APART: &str = "disruptor!-apart";
 /// The hand-written loops.
 pub(crate) const LIMIT: &str = "limit";
-/// Loops whose producer looks for room for each event.
+/// Loops whose producer checks for room for each event.
 const LIMIT_BY_CALLS: &str = "limit-by-calls";
 /// LMAX's Disruptor in Java.
 pub(crate) const LMAX: &str = "lmax";
@@ -60,7 +60,7 @@ impl Contenders {
     /// Builds `benches/compare` and, if Java and the library are installed, `benches/lmax`.
     ///
     /// # Errors
-    /// Cargo fails. Missing Java is no error, but part of the result.
+    /// If cargo fails. Missing Java isn't an error; it is recorded in the result.
     pub(crate) fn build(root: &Path) -> Result<Self, String> {
         let manifest = root.join("benches/compare/Cargo.toml");
         let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))

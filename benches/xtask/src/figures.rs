@@ -91,7 +91,7 @@ pub(crate) struct Series {
 pub(crate) enum Reading {
     /// M events/s. The contender's result was right.
     Rate(f64),
-    /// It ran out of time, so it handled fewer M events/s than this.
+    /// It timed out, so its rate was below this many M events/s.
     Below(f64),
     /// Its result was wrong, or it failed, with this message.
     Wrong(String),
@@ -105,7 +105,7 @@ impl Reading {
         if let Self::Rate(rate) = self { Some(*rate) } else { None }
     }
 
-    /// M events/s that it did not reach, if it ran out of time.
+    /// An upper bound on its rate in M events/s, if it timed out.
     pub(crate) fn bound(&self) -> Option<f64> {
         if let Self::Below(bound) = self { Some(*bound) } else { None }
     }
@@ -115,8 +115,8 @@ impl Reading {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LatencySection {
     pub(crate) conditions: Conditions,
-    /// The loads are percentages of this rate, in M events/s, which `base_of` reached. A quick run has a
-    /// fixed one, and an empty name.
+    /// The loads are percentages of this rate, in M events/s, which the contender `base_of` reached. A quick
+    /// run uses a fixed rate and an empty name.
     pub(crate) base: f64,
     pub(crate) base_of: String,
     pub(crate) series: Vec<LatencySeries>,
@@ -131,7 +131,7 @@ pub(crate) struct LatencySeries {
     /// The same as a percentage of the base.
     pub(crate) percent: Option<u32>,
     pub(crate) rounds: Vec<Latency>,
-    /// The reasons of rounds without a result.
+    /// Why some rounds have no result.
     pub(crate) without: Vec<String>,
 }
 
@@ -163,7 +163,7 @@ pub(crate) struct MemorySeries {
     pub(crate) events: u64,
     /// Largest resident set of the process in bytes, one for each round.
     pub(crate) peaks: Vec<u64>,
-    /// The reasons of rounds without a result.
+    /// Why some rounds have no result.
     pub(crate) without: Vec<String>,
 }
 
@@ -174,21 +174,21 @@ pub(crate) struct Conditions {
     /// Such as `2026-11-21`.
     pub(crate) date: String,
     pub(crate) rounds: usize,
-    /// Events of a round of a throughput.
+    /// The events in each round of a throughput benchmark.
     pub(crate) events: u64,
     /// Seconds after which a process is stopped.
     pub(crate) limit: f64,
     /// Load averages over 1, 5 and 15 minutes.
     pub(crate) load_before: Option<[f64; 3]>,
     pub(crate) load_after: Option<[f64; 3]>,
-    /// `None` if there is one core, or the way between cores doesn't matter.
+    /// `None` if there is only one core, or core-to-core latency doesn't matter.
     pub(crate) line: Option<Line>,
     pub(crate) others: Others,
     /// Contenders that took no part, with the reason.
     pub(crate) absent: Vec<(String, String)>,
 }
 
-/// The time of a cache line from one core to another in ns, taken before each process.
+/// The core-to-core latency in ns, measured before each process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Line {
     pub(crate) least: f64,
@@ -196,7 +196,7 @@ pub(crate) struct Line {
     pub(crate) most: f64,
     /// Processes that were run again, because the cores had been moved meanwhile.
     pub(crate) again: usize,
-    /// Processes that count although the cores had been moved.
+    /// Processes whose results were kept although the cores had been moved.
     pub(crate) elsewhere: usize,
 }
 

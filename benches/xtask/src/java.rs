@@ -22,7 +22,7 @@ pub(crate) struct Java {
 }
 
 impl Java {
-    /// Compiles `benches/lmax/*.java` into a folder below `target`.
+    /// Compiles `benches/lmax/*.java` into a directory below `target`.
     ///
     /// # Errors
     /// Says what is missing, for the page.

@@ -19,8 +19,8 @@ const END: u64 = u64::MAX;
 #[repr(align(128))]
 struct Line(AtomicU64);
 
-/// The shortest time of one way in nanoseconds. Two threads on the first two cores that this process may use
-/// take turns in counting up one number. `None` with fewer than two cores.
+/// The best one-way latency in nanoseconds. Two threads, on the first two cores that this process may use,
+/// take turns incrementing a counter. `None` with fewer than two cores.
 pub(crate) fn latency() -> Option<f64> {
     let cores = core_affinity::get_core_ids()?;
     let [here, there] = *cores.get(..2)? else { return None };
@@ -62,7 +62,7 @@ fn between(here: CoreId, there: CoreId) -> f64 {
     })
 }
 
-/// Waits for a number, and counts it up. Returns false if the end has come instead.
+/// Waits for a number, and increments it. Returns false if it gets `END` instead.
 fn answer(line: &Line, number: u64) -> bool {
     let mut looks = 0_u32;
     // Acquire and Release pair with those of the other thread, as the cursors of a ring do.

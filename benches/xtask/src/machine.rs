@@ -1,4 +1,4 @@
-//! Describes the machine and its software, as the system reports them.
+//! Describes the machine and its software, as the OS reports them.
 
 use std::fs;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub(crate) fn today() -> String {
     said(Command::new("date").args(["-u", "+%Y-%m-%d"])).unwrap_or_else(unknown)
 }
 
-/// The load averages over 1, 5 and 15 minutes, if the system has them.
+/// The load averages over 1, 5 and 15 minutes, if the OS has them.
 pub(crate) fn load() -> Option<[f64; 3]> {
     load_averages(&fs::read_to_string("/proc/loadavg").ok()?)
 }

@@ -1,8 +1,7 @@
 //! Peak memory of a process.
 //!
-//! On Linux a process inherits the peak of the one that starts it. So a contender is not started by this
-//! process, which has read all figures, but by one that is smaller than any contender: this program again, as
-//! `xtask peak`.
+//! On Linux, a process inherits the peak memory of its parent. This process has read all results and is
+//! large, so contenders are started by a fresh copy of it, `xtask peak`, which is smaller than any contender.
 
 use std::process::Command;
 use std::time::Duration;

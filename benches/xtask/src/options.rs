@@ -94,7 +94,7 @@ impl Options {
     /// Checks that every name of `--only` exists.
     ///
     /// # Errors
-    /// Names the first that doesn't, and lists those that do.
+    /// Names the first unknown name, and lists the valid ones.
     pub(crate) fn known<'a>(&self, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
         let mut names: Vec<&str> = names.collect();
         names.sort_unstable();
@@ -124,7 +124,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Task,
         Some(other) => return Err(format!("there is no task `{other}`\n{USAGE}")),
         None => return Err(format!("a task is missing\n{USAGE}")),
     }
-    // `--quick` changes the defaults, so it comes first, wherever it stands.
+    // `--quick` changes the defaults, so it is applied first, wherever it appears.
     let arguments: Vec<String> = arguments.collect();
     let mut options = Options::default();
     if arguments.iter().any(|argument| argument == "--quick") {

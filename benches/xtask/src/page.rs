@@ -16,7 +16,7 @@ use crate::contenders::place;
 use crate::figures::Figures;
 use runs::Runs;
 
-/// The page, the folder of its charts, and its figures, relative to the root of the project.
+/// The page, the directory of its charts, and its figures, relative to the root of the project.
 pub(crate) const PAGE: &str = "docs/reference/benchmarks.md";
 pub(crate) const CHARTS: &str = "docs/reference/benchmarks";
 pub(crate) const FIGURES: &str = "docs/reference/benchmarks/figures.json";
@@ -41,7 +41,7 @@ impl Piece {
 /// Writes the page and its charts.
 ///
 /// # Errors
-/// Names the file that can't be written, with the system's reason.
+/// Names the file that can't be written, with the OS's reason.
 pub(crate) fn write(root: &Path, figures: &Figures) -> Result<(), String> {
     let (page, charts) = render(figures);
     let folder = root.join(CHARTS);

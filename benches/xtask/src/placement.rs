@@ -1,9 +1,9 @@
 //! Repeats runs during which the hypervisor has moved the machine's cores.
 //!
-//! A hypervisor moves virtual cores while they idle. At one moment the two share a cache, at the next they
-//! are on different dies, and a cache line takes six times as long from one to the other. So that time is
-//! measured before and after each run. A run waits until the cores are where they usually are, and is
-//! repeated if they were moved meanwhile. This is the same for all contenders.
+//! A hypervisor moves virtual cores while they are idle. Two cores may share a cache at one moment and be on
+//! different dies at the next, where moving a cache line takes six times as long. So this latency is measured
+//! before and after each run. A run waits for the usual placement, and is repeated if the cores moved
+//! meanwhile. This applies to all contenders.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,20 +12,21 @@ use crate::figures::Line;
 use crate::line;
 use crate::statistics::median;
 
-/// Times that differ by a smaller factor belong to the same placement.
-const ALIKE: f64 = 1.5;
-/// The number of measurements that find the usual placement. They take half a minute, as cores may stay for
-/// ten seconds. It must have a tenth of them, because there are better ones that hardly ever occur.
+/// Latencies that differ by less than this factor belong to the same placement.
+const SAME_PLACEMENT_FACTOR: f64 = 1.5;
+/// The number of samples used to find the usual placement. They span half a minute, because cores may stay
+/// put for ten seconds. A placement must have a tenth of the samples, because better ones exist that hardly
+/// ever occur.
 const MANY: usize = 60;
 const OFTEN: usize = MANY / 10;
 /// The pause between two of these measurements, as a multiple of `IDLE`.
 const APART: u32 = 3;
 /// The pause between two measurements. The hypervisor moves only cores that idle.
 const IDLE: Duration = Duration::from_millis(150);
-/// The longest wait for the cores to come back, if they did so the last time.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// The largest number of attempts for a run.
-const TRIES: u32 = 4;
+/// The maximum wait for the usual placement to return, if it returned last time.
+const MAX_SETTLE_TIME: Duration = Duration::from_secs(20);
+/// The maximum number of attempts for a run.
+const MAX_ATTEMPTS: u32 = 4;
 
 /// Measures the time of a cache line in ns; `None` with one core.
 type Measure = Box<dyn FnMut() -> Option<f64>>;
@@ -59,7 +60,15 @@ impl Placement {
     }
 
     fn measured_by(measure: Measure, idle: Duration) -> Self {
-        Self { measure, idle, patience: PATIENCE, usual: None, lines: Vec::new(), again: 0, elsewhere: 0 }
+        Self {
+            measure,
+            idle,
+            patience: MAX_SETTLE_TIME,
+            usual: None,
+            lines: Vec::new(),
+            again: 0,
+            elsewhere: 0,
+        }
     }
 
     fn find(&mut self) {
@@ -72,8 +81,11 @@ impl Placement {
         lines.sort_by(f64::total_cmp);
         // The median of the shortest times that occur often.
         self.usual = lines.iter().find_map(|least| {
-            let alike: Vec<f64> =
-                lines.iter().copied().filter(|line| (*least..least * ALIKE).contains(line)).collect();
+            let alike: Vec<f64> = lines
+                .iter()
+                .copied()
+                .filter(|line| (*least..least * SAME_PLACEMENT_FACTOR).contains(line))
+                .collect();
             if alike.len() >= OFTEN { median(alike) } else { None }
         });
     }
@@ -90,7 +102,7 @@ impl Placement {
         })
     }
 
-    /// Runs something with the cores in their usual placement, if possible. A result that `counts` accepts is
+    /// Calls `run` with the cores in their usual placement, if possible. A result that `counts` accepts is
     /// final, even if the cores were moved.
     pub(crate) fn run<T>(&mut self, mut run: impl FnMut() -> T, counts: impl Fn(&T) -> bool) -> T {
         let mut tries = 1;
@@ -99,7 +111,7 @@ impl Placement {
             let result = run();
             let stayed = before.is_none_or(|line| self.is_usual(line))
                 && (self.measure)().is_none_or(|line| self.is_usual(line));
-            if stayed || tries == TRIES || counts(&result) {
+            if stayed || tries == MAX_ATTEMPTS || counts(&result) {
                 self.lines.extend(before);
                 self.elsewhere += usize::from(!stayed);
                 return result;
@@ -109,14 +121,13 @@ impl Placement {
         }
     }
 
-    /// Waits until the cores are in their usual placement, or patience ends. Returns the time of a cache
-    /// line.
+    /// Waits, with a timeout, until the cores are in their usual placement. Returns the core-to-core latency.
     fn settle(&mut self) -> Option<f64> {
         let begun = Instant::now();
         loop {
             let line = (self.measure)()?;
             if self.is_usual(line) {
-                self.patience = PATIENCE;
+                self.patience = MAX_SETTLE_TIME;
                 return Some(line);
             }
             if begun.elapsed() >= self.patience {
@@ -134,7 +145,7 @@ impl Placement {
 }
 
 fn alike(a: f64, b: f64) -> bool {
-    a < b * ALIKE && b < a * ALIKE
+    a < b * SAME_PLACEMENT_FACTOR && b < a * SAME_PLACEMENT_FACTOR
 }
 
 #[cfg(test)]

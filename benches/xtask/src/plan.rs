@@ -136,8 +136,8 @@ pub(crate) fn events(part: Part, events: u64, threads: u64) -> u64 {
     }
 }
 
-/// The events of a round of one shape, as in LMAX's tests: a fifth if three producers publish one by one.
-/// Those of `long-array` have 16 KiB, two thousand times as much as the others.
+/// The events per round of a shape, as in LMAX's tests: a fifth as many if three producers publish single
+/// events. `long-array` gets fewer, because its 16 KiB events are two thousand times as large.
 pub(crate) fn shape_events(shape: &str, events: u64) -> u64 {
     match shape {
         "sequencer" | "three-to-three" => (events / 5).max(1_000),

@@ -1,4 +1,4 @@
-//! Runs a process with a time limit.
+//! Runs a process with a timeout.
 
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
@@ -49,7 +49,7 @@ pub(crate) fn run(command: &mut Command, limit: Duration) -> Ended {
 }
 
 fn stopped(child: &mut Child) -> Ended {
-    // Both fail only if it has just ended by itself, which was too late, too.
+    // Both calls fail only if the process has just exited by itself, which is still too late.
     let _ = child.kill();
     let _ = child.wait();
     Ended::OutOfTime

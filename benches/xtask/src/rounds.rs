@@ -8,11 +8,11 @@ use crate::placement::Placement;
 use crate::process::{Ended, run};
 use crate::statistics::{best, rotated};
 
-/// A contender that runs out of time in this many rounds isn't started again in that shape.
-const CHANCES: usize = 2;
+/// A contender that times out in this many rounds isn't started again in that shape.
+const MAX_TIMEOUTS: usize = 2;
 
 /// A turn starts no further run once its runs have taken this long.
-const ENOUGH: Duration = Duration::from_secs(3);
+const TURN_BUDGET: Duration = Duration::from_secs(3);
 
 /// One contender in one shape.
 pub(crate) struct Case {
@@ -20,7 +20,7 @@ pub(crate) struct Case {
     pub(crate) value: u64,
     pub(crate) contender: String,
     pub(crate) events: u64,
-    /// Factor for the time limit. A process that warms up first needs more.
+    /// Factor for the timeout. A process that warms up first needs more.
     pub(crate) patience: u32,
     /// Runs of a turn, of which the best counts. Slow ones get fewer.
     pub(crate) runs: usize,
@@ -42,7 +42,7 @@ pub(crate) fn measure(
         for group in cases.chunk_by(|a, b| (&a.group, a.value) == (&b.group, b.value)) {
             for place in rotated(group.len(), round) {
                 let (case, series) = (&group[place], &mut series[begin + place]);
-                let reading = if out_of_time(&series.rounds) >= CHANCES {
+                let reading = if out_of_time(&series.rounds) >= MAX_TIMEOUTS {
                     Reading::Skipped
                 } else {
                     turn(case, limit, placement)
@@ -65,14 +65,14 @@ pub(crate) fn measure(
 /// The turn of a contender in a round.
 fn turn(case: &Case, limit: Duration, placement: &mut Placement) -> Reading {
     let (mut readings, mut spent) = (Vec::new(), Duration::ZERO);
-    while readings.len() < case.runs && spent < ENOUGH {
+    while readings.len() < case.runs && spent < TURN_BUDGET {
         let timed = || {
             let begun = Instant::now();
             let reading = read(case, run(&mut (case.command)(), limit * case.patience), limit);
             spent += begun.elapsed();
             reading
         };
-        // One that fails or runs out of time would do so with any placement.
+        // A run that fails or times out would do so with any placement.
         let reading = placement.run(timed, |reading| reading.rate().is_none());
         match reading {
             Reading::Wrong(_) => return reading,

@@ -18,7 +18,7 @@ pub(crate) fn rotated(count: usize, round: usize) -> impl Iterator<Item = usize>
     (0..count).map(move |place| (place + round) % count)
 }
 
-/// The highest rate of the rounds, or, if every round ran out of time, the highest bound.
+/// The highest rate of the rounds, or, if every round timed out, the highest bound.
 pub(crate) fn best(readings: &[Reading]) -> Option<Reading> {
     let highest = |pick: fn(&Reading) -> Option<f64>| readings.iter().filter_map(pick).max_by(f64::total_cmp);
     highest(Reading::rate).map(Reading::Rate).or_else(|| highest(Reading::bound).map(Reading::Below))
@@ -43,17 +43,17 @@ pub(crate) struct Ratio {
     pub(crate) best: f64,
     /// The median of the rounds' ratios.
     pub(crate) median: f64,
-    /// The peer ran out of time in all rounds, so the real ratio is higher than `best`.
+    /// The peer timed out in all rounds, so the real ratio is higher than `best`.
     pub(crate) at_least: bool,
-    /// It did in some rounds, so the real median may be higher than `median`.
+    /// The peer timed out in some rounds, so the real median may be higher than `median`.
     pub(crate) median_at_least: bool,
 }
 
 /// `None` if either has no reading, or this project never ended in time.
 pub(crate) fn ratio(own: &[Reading], peer: &[Reading]) -> Option<Ratio> {
     let (own_best, peer_best) = (best(own)?.rate()?, best(peer)?);
-    // Each ratio, and whether the peer's reading is a bound. If this project ran out of time, its bound
-    // counts, which is more than it reached; the ratio of the best rounds is shown beside the median.
+    // Each ratio, and whether the peer's reading is a bound. If this project timed out, its bound is used,
+    // which overstates its rate; the ratio of the best rounds is shown beside the median.
     let rounds = own.iter().zip(peer).filter_map(|(own, peer)| {
         let ratio = own.rate().or(own.bound())? / peer.rate().or(peer.bound())?;
         Some((ratio, peer.rate().is_none()))

@@ -1,8 +1,7 @@
-//! Processor time that others take while something is measured: other processes, and other virtual machines.
+//! CPU time that others take while something is measured: other processes, and other virtual machines.
 //!
-//! `/proc/stat` counts all processor time. Without that of this process and its children, the rest belongs to
-//! others, even to processes that started and ended meanwhile. Layouts: `man 5 proc_stat`, `man 5
-//! proc_pid_stat`.
+//! `/proc/stat` counts all CPU time. Subtracting this process and its children leaves the time of all others,
+//! including processes that started and exited meanwhile. Formats: `man 5 proc_stat`, `man 5 proc_pid_stat`.
 
 use std::collections::HashMap;
 use std::fs;

@@ -1,12 +1,12 @@
-//! A clock that leaves out the time in which the process didn't run.
+//! A clock that excludes the time during which the process was suspended.
 
 use std::time::{Duration, Instant};
 
-/// The longest time between two readings that counts. The thread reads the clock more often than this.
-const LONGEST_STEP: Duration = Duration::from_millis(500);
+/// The maximum step between two readings. The thread reads the clock more often than this.
+const MAX_STEP: Duration = Duration::from_millis(500);
 
-/// Counts the time in which the node could have taken packets. After a pause, a node would otherwise take
-/// others for dead before it reads their answers.
+/// Counts only the time in which the node could receive packets. Otherwise, after a suspension, a node would
+/// declare others dead before reading their responses.
 pub(super) struct Clock {
     read: Instant,
     now: Duration,
@@ -18,7 +18,7 @@ impl Clock {
     }
 
     pub(super) fn advance(&mut self, at: Instant) -> Duration {
-        self.now += at.saturating_duration_since(self.read).min(LONGEST_STEP);
+        self.now += at.saturating_duration_since(self.read).min(MAX_STEP);
         self.read = at;
         self.now
     }

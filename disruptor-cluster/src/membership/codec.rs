@@ -7,8 +7,8 @@ use super::identity::Identity;
 use super::packet::{put_identity, take_identity};
 use super::traffic::Refused;
 
-/// Writes what the library for SWIM sends. The layout is the project's own, so that a new version of the
-/// library doesn't change it.
+/// Encodes the SWIM library's messages. We define the layout, so that upgrading the library doesn't change
+/// it.
 pub(super) struct Codec;
 
 pub(super) fn put_member(packet: &mut Vec<u8>, member: &Member<Identity>) {
@@ -87,7 +87,7 @@ fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Takes a record from a packet, which the library always gives in one piece.
+/// Reads a record from a packet, which the library always passes as one contiguous buffer.
 fn take<T>(mut packet: impl Buf, read: fn(&mut &[u8]) -> Result<T, Refused>) -> Result<T, Refused> {
     let mut rest = packet.chunk();
     let record = read(&mut rest)?;

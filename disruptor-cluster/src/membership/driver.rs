@@ -1,4 +1,4 @@
-//! Gives a node its socket, its thread and the time.
+//! Runs a node with a real socket, thread and clock.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,10 +12,11 @@ use super::seal::Seal;
 use super::traffic::Traffic;
 use super::{Error, Member, Members, State};
 
-/// The longest time that the thread sleeps. It bounds how late it sees the end, and what callers have begun.
-const LONGEST_SLEEP: Duration = Duration::from_millis(100);
+/// The maximum time that the thread sleeps. It bounds how late the thread notices shutdown and callers'
+/// requests.
+const MAX_SLEEP: Duration = Duration::from_millis(100);
 
-/// A state, and when this node saw it first.
+/// A member's state, and when this node first saw it.
 struct Seen {
     session: u64,
     state: State,
@@ -39,14 +40,14 @@ pub(super) struct Inner {
     /// When this node started, or when it left.
     since: SystemTime,
     had_left: bool,
-    /// The last change of this node's services, and of its copies of others.
+    /// The revisions of this node's own services, and of its copies of other nodes' services.
     services: (u64, u64),
     pub(super) revision: u64,
     pub(super) stopped: bool,
 }
 
 impl Inner {
-    /// Notes changes since the last call. Returns whether there are any.
+    /// Records changes since the last call. Returns whether there were any.
     fn observe(&mut self) -> bool {
         let services = (self.node.services().last(), self.node.copies().revision());
         let mut changed = self.services != services;
@@ -103,7 +104,7 @@ impl Inner {
         Members { revision: self.revision, list }
     }
 
-    /// Returns the sealed packets that the node wants sent.
+    /// Returns the node's outgoing packets, sealed.
     fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut datagrams = Vec::new();
         for (address, packet) in self.node.take_outgoing() {
@@ -144,7 +145,7 @@ impl Shared {
         self.changed.wait_timeout(inner, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Lets the node act at the present time, and sends what it wants sent.
+    /// Runs an action on the node at the current time, and sends its outgoing packets.
     pub(super) fn act<T>(&self, action: impl FnOnce(&mut Inner, Duration) -> T) -> T {
         let mut inner = self.lock();
         let now = inner.clock.advance(Instant::now());
@@ -157,7 +158,7 @@ impl Shared {
         }
         let (mut sent, mut bytes, mut unsent) = (0, 0, 0);
         for (address, datagram) in &datagrams {
-            // SWIM repeats what matters, so a full buffer or a missing route is only counted.
+            // SWIM retransmits what matters, so a full buffer or a missing route is only counted.
             match self.socket.send_to(datagram, address) {
                 Ok(_) => (sent, bytes) = (sent + 1, bytes + datagram.len() as u64),
                 Err(_) => unsent += 1,
@@ -172,7 +173,7 @@ impl Shared {
         result
     }
 
-    /// Takes packets and keeps the node going until it is stopped.
+    /// Receives packets and runs the node's timers until it is stopped.
     pub(super) fn run(&self) {
         let mut buffer = [0; 2_048];
         loop {
@@ -181,14 +182,14 @@ impl Shared {
                 (!inner.stopped).then(|| inner.node.next_deadline().saturating_sub(now))
             });
             let Some(sleep) = sleep else { return };
-            let sleep = sleep.clamp(Duration::from_millis(1), LONGEST_SLEEP);
+            let sleep = sleep.clamp(Duration::from_millis(1), MAX_SLEEP);
             let received =
                 self.socket.set_read_timeout(Some(sleep)).and_then(|()| self.socket.recv_from(&mut buffer));
             match received {
                 Ok((length, source)) => self.take(&buffer[..length], source),
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 }
-                // Some systems report here that an earlier packet found nobody.
+                // Some operating systems report here that an earlier packet was undeliverable.
                 Err(_) => std::thread::sleep(Duration::from_millis(1)),
             }
         }
@@ -208,15 +209,15 @@ impl Shared {
     }
 }
 
-/// Returns the addresses of a seed. This can take seconds, where a name server is slow.
+/// Resolves a seed's addresses. This can take seconds with a slow DNS server.
 pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     let wrong = |reason: String| Error::Seed { seed: seed.into(), reason };
     let addresses: Vec<_> = seed.to_socket_addrs().map_err(|error| wrong(error.to_string()))?.collect();
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Looks the seeds' names up for as long as the node looks for others. It holds the node only between that,
-/// so a slow name server doesn't delay the end.
+/// Keeps resolving the seeds while the node is searching for others. It holds no reference to the node during
+/// a lookup, so slow DNS doesn't delay shutdown.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {

@@ -10,13 +10,13 @@ use std::time::Duration;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The name has other characters, or the wrong length.
+    /// The name has invalid characters, or the wrong length.
     #[error("`{name}` can't be a node's name: use 1 to 100 ASCII letters, digits, `-`, `_` and `.`")]
     Name {
         /// The name.
         name: String,
     },
-    /// A setting has a value that doesn't work.
+    /// A setting has an invalid value.
     #[error("the setting `{setting}` can't be {value}: {remedy}")]
     Setting {
         /// The method of [`Settings`](super::Settings) that sets it.
@@ -26,7 +26,7 @@ pub enum Error {
         /// What to change.
         remedy: &'static str,
     },
-    /// The secret is so short that somebody can guess it.
+    /// The secret is short enough to be guessed.
     #[error(
         "a secret of {length} bytes is too short: use at least 16, such as the output of \
          `openssl rand -base64 32`"
@@ -35,7 +35,8 @@ pub enum Error {
         /// Its length without white space around it.
         length: usize,
     },
-    /// Without a secret, anybody who reaches the address could speak for the cluster.
+    /// The address is reachable from other machines, but there is no secret, so anyone could impersonate a
+    /// node.
     #[error(
         "{address} is reachable from other machines, which needs a secret: set the same one on all nodes, \
          or use 127.0.0.1"
@@ -44,25 +45,25 @@ pub enum Error {
         /// The address.
         address: SocketAddr,
     },
-    /// The system refuses the socket or its thread.
-    #[error("cannot listen on {address}: {error}; choose another address, or end the program that uses it")]
+    /// The socket can't be bound, or its thread can't be started.
+    #[error("cannot listen on {address}: {error}; choose another address, or stop the process that uses it")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// The system's error.
+        /// The OS error.
         error: Arc<io::Error>,
     },
-    /// The seed isn't an address, or its name isn't known.
+    /// The seed isn't a valid address, or its name doesn't resolve.
     #[error("cannot find the seed `{seed}`: {reason}; write it as `host:port`, and check the name")]
     Seed {
         /// The seed.
         seed: String,
-        /// What the system says.
+        /// The resolver's error.
         reason: String,
     },
-    /// The seed is silent. Nodes don't answer packets that they can't read.
+    /// The seed doesn't respond. Nodes ignore packets that they can't decrypt.
     #[error(
-        "no answer from {address} in {} ms: start a node there, use the same secret on both, and let UDP \
+        "no response from {address} in {} ms: start a node there, use the same secret on both, and let UDP \
          through in both directions",
         waited.as_millis()
     )]
@@ -72,8 +73,7 @@ pub enum Error {
         /// How long this node waited.
         waited: Duration,
     },
-    /// A living node has this name. It keeps it, and this node stays out of the cluster until that one
-    /// leaves.
+    /// A live node already has this name. This node stays out of the cluster until the other one leaves.
     #[error("the node at {address} is already called `{name}`: give this one another name, or stop that one")]
     NameTaken {
         /// The name.
@@ -95,9 +95,9 @@ pub enum Error {
         /// The formats that this node reads.
         ours: RangeInclusive<u8>,
     },
-    /// Nodes refuse packets that are larger than their own setting.
+    /// The two nodes have different packet sizes. A node rejects packets that exceed its own setting.
     #[error(
-        "the node at {address} has packets of {theirs} bytes, and this one has {ours}: set the same \
+        "the node at {address} uses packets of {theirs} bytes, and this one {ours}: set the same \
          `packet_size` on all nodes"
     )]
     PacketSize {
@@ -121,7 +121,7 @@ pub enum Error {
     TooMany {
         /// The pipeline's name.
         name: String,
-        /// The largest number of pipelines on a node.
+        /// The maximum number of pipelines on a node.
         limit: usize,
     },
 }

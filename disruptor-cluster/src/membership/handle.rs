@@ -16,18 +16,18 @@ use super::{Error, Members, Pipeline, Secret, Settings, Traffic};
 
 /// A node of a cluster: a thread that exchanges packets with the other nodes.
 ///
-/// Dropping it ends the thread without a word, so the others take the node for dead after a while. Call
-/// [`leave`](Self::leave) first to tell them.
+/// Dropping it stops the thread without notice, so the other nodes eventually declare this one dead. Call
+/// [`leave`](Self::leave) first to notify them.
 pub struct Membership {
     shared: Arc<Shared>,
     address: SocketAddr,
-    /// An address that other machines reach, which needs a secret.
+    /// The node's address, if other machines can reach it. A secret is then required.
     exposed: Option<SocketAddr>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Membership {
-    /// Starts a node. It looks for its seeds in the background, and goes on until one answers.
+    /// Starts a node. It contacts its seeds in the background, and retries until one responds.
     pub fn start(settings: Settings) -> Result<Self, Error> {
         settings.check()?;
         let bind = settings.bind;
@@ -63,13 +63,12 @@ impl Membership {
         self.address
     }
 
-    /// Returns all nodes that this one knows, with itself.
+    /// Returns all known nodes, including this one.
     pub fn members(&self) -> Members {
         self.shared.lock().members()
     }
 
-    /// Waits until the list differs from `seen` in any way, and returns it. Returns nothing if it doesn't
-    /// within this time.
+    /// Waits until the list differs from `seen` in any way, and returns it. Returns `None` on timeout.
     pub fn watch(&self, seen: &Members, timeout: Duration) -> Option<Members> {
         let begin = Instant::now();
         let mut inner = self.shared.lock();
@@ -82,13 +81,13 @@ impl Membership {
         }
     }
 
-    /// Returns why this node isn't part of the cluster of its seeds, if it looks for them without success.
+    /// Returns why this node has so far failed to join the cluster of its seeds.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
         inner.node.problem().filter(|_| inner.node.is_searching()).cloned()
     }
 
-    /// Joins the cluster of this node, given as `host:port`, and copies its list of nodes. A node that has
+    /// Joins the cluster through `seed`, given as `host:port`, and copies its list of nodes. A node that has
     /// left can join again.
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
@@ -132,8 +131,8 @@ impl Membership {
         result
     }
 
-    /// Tells the other nodes that this one runs a pipeline, or what has changed about it. Changes reach them
-    /// with the next gossip, several at a time.
+    /// Announces that this node runs a pipeline, or updates that announcement. Changes are batched into the
+    /// next round of gossip.
     pub fn register(&self, pipeline: Pipeline) -> Result<(), Error> {
         self.shared.act(|inner, _| inner.node.services_mut().set(pipeline).map(drop))
     }
@@ -143,7 +142,7 @@ impl Membership {
         self.shared.act(|inner, _| inner.node.services_mut().remove(name));
     }
 
-    /// Replaces the secrets. The first one encrypts from now on; packets under the others are read, too.
+    /// Replaces the secrets. The first one encrypts from now on; all are accepted for decryption.
     ///
     /// To change the secret of a running cluster, add the new one at the end on all nodes, then put it first
     /// on all nodes, then remove the old one.
@@ -155,12 +154,12 @@ impl Membership {
         Ok(())
     }
 
-    /// Returns how many packets this node has sent, taken and refused.
+    /// Returns how many packets this node has sent, received and rejected.
     pub fn traffic(&self) -> Traffic {
         self.shared.lock().traffic
     }
 
-    /// Tells the other nodes that this one leaves. It then only keeps its last list, until it
+    /// Tells the other nodes that this one is leaving. Its member list is then frozen until it
     /// [joins](Self::join) again.
     pub fn leave(&self) {
         self.shared.act(|inner, _| inner.node.leave());
@@ -171,7 +170,7 @@ impl Drop for Membership {
     fn drop(&mut self) {
         self.shared.act(|inner, _| inner.stopped = true);
         if let Some(thread) = self.thread.take() {
-            // The thread runs no code of others, so a panic in it is a mistake here, and has been printed.
+            // The thread runs no user code, so a panic is a bug in this crate, and has already been printed.
             let _ = thread.join();
         }
     }

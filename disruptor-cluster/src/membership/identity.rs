@@ -1,19 +1,20 @@
-//! Who a node is: its name, and which of the processes under that name.
+//! A node's identity: its name, and its incarnation under that name.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The identity of a node. It has another one after each start, and when others took it for dead.
+/// The identity of a node. It changes at each start, and after other nodes have declared the node dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// A random number for the life of the process. It is first so that comparisons end here.
+    /// A random number, fixed for the life of the process. It is the first field, so that most comparisons
+    /// stop here.
     pub(super) session: u64,
-    /// Orders the identities under a name: the newest counts.
+    /// Orders the identities with the same name: the newest wins.
     pub(super) generation: u64,
-    /// Whether the node has left, so that others don't take it for dead.
+    /// Whether the node left gracefully, so that others don't report it as dead.
     pub(super) left: bool,
-    /// Stands for the name, because comparing texts is slow. Other processes may have another number for it.
+    /// A stand-in for the name, because comparing strings is slow. It is local to this process.
     pub(super) key: u64,
     pub(super) address: SocketAddr,
     pub(super) name: Arc<str>,
@@ -26,7 +27,7 @@ impl Identity {
         Self { session, generation, left, key: hasher.finish(), address, name: name.into() }
     }
 
-    /// Returns the identity after this one, above all up to `generation`.
+    /// Returns this node's next identity, with a generation above `generation`.
     pub(super) fn after(&self, generation: u64, left: bool) -> Self {
         Self { generation: self.generation.max(generation) + 1, left, ..self.clone() }
     }
@@ -35,8 +36,8 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = u64;
 
-    /// Without this, the library takes no new identity by itself. Two nodes with the same name would
-    /// otherwise replace each other for ever; instead, the node first looks who has its name.
+    /// Returning `None` keeps the library from renewing the identity automatically. Two nodes with the same
+    /// name would otherwise replace each other forever; instead, the node first checks who has its name.
     fn renew(&self) -> Option<Self> {
         None
     }

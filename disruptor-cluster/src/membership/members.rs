@@ -8,25 +8,25 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-/// Whether a node lives.
+/// A node's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It answers.
+    /// It responds to probes.
     Alive,
-    /// It didn't answer a probe, and has time to object.
+    /// It missed a probe, and still has time to refute the suspicion.
     Suspected,
-    /// It didn't object in time.
+    /// It didn't refute the suspicion in time.
     Down,
-    /// It has left on its own.
+    /// It left gracefully.
     Left,
 }
 
-/// What a node does for a pipeline.
+/// A node's role in a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It takes events.
+    /// It accepts events.
     Leader,
     /// It follows the leader, and can take over.
     Standby,
@@ -38,14 +38,14 @@ pub enum Role {
 pub struct Pipeline {
     /// Its name: 1 to 200 bytes.
     pub name: String,
-    /// What the node does for it.
+    /// The node's role in it.
     pub role: Role,
     /// The epoch of the leader that the node knows.
     pub epoch: u64,
     /// How many events the node is behind the leader.
     pub lag: u64,
-    /// Whether the node agrees that the lead moves to spread the load: a leader would give it up, and a
-    /// standby would take it.
+    /// Whether the node takes part in rebalancing: as a leader it would hand over, and as a standby it would
+    /// take over.
     pub is_movable: bool,
 }
 
@@ -67,7 +67,7 @@ impl Pipeline {
         Self { lag: events, ..self }
     }
 
-    /// Sets whether the node agrees that the lead [moves](Self::is_movable).
+    /// Sets whether the node takes part in [rebalancing](Self::is_movable).
     #[must_use]
     pub fn movable(self, is_movable: bool) -> Self {
         Self { is_movable, ..self }
@@ -78,23 +78,23 @@ impl Pipeline {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its name, which no other living node has.
+    /// Its name, which is unique among live nodes.
     pub name: String,
-    /// Where it takes gossip.
+    /// Its gossip address.
     pub address: SocketAddr,
-    /// Whether it lives.
+    /// Its liveness.
     pub state: State,
-    /// When this node saw that state first.
+    /// When this node first saw it in that state.
     pub since: SystemTime,
-    /// Where it serves HTTP, as it told in its settings.
+    /// The HTTP address that it advertises.
     pub http: Option<String>,
-    /// The version of its program, as it told in its settings. Empty until the node's details have arrived.
+    /// The software version that it advertises. Empty until the node's details have arrived.
     pub version: String,
     pub(super) pipelines: Arc<BTreeMap<String, Pipeline>>,
 }
 
 impl Member {
-    /// Returns its pipelines in the order of their names. A node that is down keeps those that it had.
+    /// Returns its pipelines, sorted by name. A node that is down keeps its last known pipelines.
     pub fn pipelines(&self) -> impl ExactSizeIterator<Item = &Pipeline> {
         self.pipelines.values()
     }
@@ -104,13 +104,13 @@ impl Member {
         self.pipelines.get(name)
     }
 
-    /// Returns whether it takes part in the cluster. A suspected node does, until it is down.
+    /// Returns whether it is alive or only suspected.
     pub fn is_active(&self) -> bool {
         matches!(self.state, State::Alive | State::Suspected)
     }
 }
 
-/// All nodes that were known at one moment, in the order of their names. This node is one of them.
+/// A snapshot of all known nodes, including this one, sorted by name.
 #[derive(Clone, Debug)]
 pub struct Members {
     pub(super) revision: u64,
@@ -118,8 +118,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Returns the active node that leads this pipeline. If several claim to, the one in the latest epoch
-    /// does.
+    /// Returns the active node that leads this pipeline. If several claim to, the one with the latest epoch
+    /// wins.
     pub fn leader(&self, pipeline: &str) -> Option<&Member> {
         let leading = self.list.iter().filter(|member| member.is_active()).filter_map(|member| {
             let pipeline = member.pipeline(pipeline).filter(|pipeline| pipeline.role == Role::Leader)?;

@@ -1,7 +1,7 @@
-//! Which nodes belong to the cluster, whether they live, and which pipelines they run.
+//! Which nodes belong to the cluster, whether they are alive, and which pipelines they run.
 //!
-//! Nodes find each other by gossip over UDP (SWIM): each probes another one at every interval, and spreads
-//! what it learns along with its packets. This needs no other service, and no leader.
+//! Nodes discover each other by gossip over UDP (SWIM): each node probes another at every interval, and
+//! piggybacks updates on its packets. This needs no other service, and no leader.
 //!
 //! ```
 //! use disruptor_cluster::membership::{Membership, Pipeline, Role, Settings};

@@ -9,8 +9,8 @@
 //! | 8 | number of the packet, counted by the sender |
 //! | … | content, by kind |
 //!
-//! All numbers are big-endian. Records and texts begin with their length in one byte. A reader skips what it
-//! doesn't know at the end of a record, so later releases can add fields without a new format.
+//! All numbers are big-endian. Records and strings have a one-byte length prefix. A reader skips unknown
+//! bytes at the end of a record, so later releases can add fields without a new format.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -21,19 +21,19 @@ use super::identity::Identity;
 use super::seal::SEAL;
 use super::traffic::Refused;
 
-/// The format of greetings, which never changes. So nodes of any two releases can tell each other what they
-/// read.
+/// The format of greetings. It never changes, so nodes of any two releases can tell each other which formats
+/// they support.
 pub(super) const GREETING: u8 = 0;
 
 const HEAD: usize = 26;
 
-/// The bytes of a datagram around the gossip in it. The last 8 are the sender's count of changes.
+/// The bytes that a datagram adds to its gossip payload. The last 8 are the sender's change number.
 pub(super) const OVERHEAD: usize = SEAL + HEAD + 8;
 
 /// The formats that a node writes and reads.
 ///
-/// A release that brings a new format reads it, but still writes the former one. The next release writes it.
-/// Therefore nodes of neighbouring releases understand each other, and a cluster is upgraded node by node.
+/// A release that introduces a format reads it, but still writes the previous one. The next release writes
+/// the new one. So adjacent releases are compatible, and a cluster can be upgraded node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Formats {
     pub(super) writes: u8,
@@ -55,7 +55,7 @@ impl Formats {
 /// What a packet is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Asks an address which node is there. It changes nothing at the receiver, so anybody may repeat it.
+    /// Asks which node is at an address. It changes nothing at the receiver, so replaying it is harmless.
     Hello = 1,
     /// Answers a hello.
     Welcome = 2,
@@ -79,7 +79,7 @@ impl Kind {
     }
 }
 
-/// The beginning of a packet.
+/// A packet's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) format: u8,
@@ -100,7 +100,7 @@ impl Head {
         packet
     }
 
-    /// Reads the head. An unknown format is an error, because its kinds and contents may be others.
+    /// Reads the header. An unknown format is an error, because its packet kinds and contents may differ.
     pub(super) fn read(packet: &mut &[u8], reads: &RangeInclusive<u8>) -> Result<Self, Refused> {
         let format = packet.try_get_u8()?;
         if format != GREETING && !reads.contains(&format) {
@@ -115,13 +115,13 @@ impl Head {
     }
 }
 
-/// Writes a record or text with its length.
+/// Writes a length-prefixed record or string.
 pub(super) fn put_record(packet: &mut Vec<u8>, record: &[u8]) {
     packet.push(u8::try_from(record.len()).expect("names, addresses and versions have limits"));
     packet.extend(record);
 }
 
-/// Takes a record or text with its length.
+/// Reads a length-prefixed record or string.
 pub(super) fn take_record<'a>(packet: &mut &'a [u8]) -> Result<&'a [u8], Refused> {
     let length = packet.try_get_u8()?.into();
     let (record, rest) = packet.split_at_checked(length).ok_or(Refused::Malformed)?;
@@ -167,7 +167,7 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
 /// The content of a hello and a welcome. Its layout never changes, except that fields may follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Greeting {
-    /// A number that the answer repeats.
+    /// A number that the response echoes.
     pub(super) token: u64,
     pub(super) formats: Formats,
     pub(super) packet_size: usize,

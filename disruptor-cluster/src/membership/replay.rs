@@ -1,18 +1,18 @@
-//! Refuses packets that come a second time.
+//! Rejects replayed packets.
 
 use std::collections::HashMap;
 
 /// How many senders a node remembers. Each restart of a node is a new sender.
-const LIMIT: usize = 100_000;
+const MAX_SENDERS: usize = 100_000;
 
-/// The counters of the packets that have come from one sender.
+/// The counters of the packets received from one sender.
 struct Window {
     newest: u64,
-    /// Bit `n` says whether the packet `newest - n` has come.
+    /// Bit `n` is set if the packet `newest - n` was received.
     seen: u128,
 }
 
-/// What has come from each sender, since this node has its session.
+/// The window of each sender, during this node's current session.
 #[derive(Default)]
 pub(super) struct Windows(HashMap<u64, Window>);
 
@@ -36,7 +36,7 @@ impl Windows {
 
     /// Returns true if there are too many senders to remember, so that the node must begin a new session.
     pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= LIMIT
+        self.0.len() >= MAX_SENDERS
     }
 }
 

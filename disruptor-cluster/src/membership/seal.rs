@@ -12,7 +12,7 @@ use sha2::Sha256;
 use super::Error;
 use super::traffic::Refused;
 
-/// Tells packets from those of other programs.
+/// Distinguishes our packets from those of other programs.
 const MAGIC: u8 = 0xdc;
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
@@ -26,8 +26,8 @@ pub(super) const SEAL: usize = 2 + NONCE + 16;
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// Derives a key from at least 16 bytes that nobody can guess: `openssl rand -base64 32` makes some.
-    /// White space at both ends doesn't count, so a file may end with a line feed.
+    /// Derives a key from at least 16 unguessable bytes, such as the output of `openssl rand -base64 32`.
+    /// Leading and trailing whitespace is ignored, so a file may end with a newline.
     pub fn new(secret: impl AsRef<[u8]>) -> Result<Self, Error> {
         let secret = secret.as_ref().trim_ascii();
         if secret.len() < 16 {
@@ -47,7 +47,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The keys of a node. The first one encrypts. Without any, packets are sent as they are.
+/// A node's keys. The first one encrypts. Without keys, packets are sent in plain text.
 pub(super) struct Seal(Vec<XChaCha20Poly1305>);
 
 impl Seal {
@@ -59,8 +59,8 @@ impl Seal {
         !self.0.is_empty()
     }
 
-    /// Returns the datagram for a packet. Its first byte, the format, stays readable. Returns nothing if the
-    /// system has no random numbers.
+    /// Returns the datagram for a packet. Its first byte, the format, stays unencrypted. Returns `None` if
+    /// the OS can't provide random numbers.
     pub(super) fn close(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let (format, content) = packet.split_first()?;
         let Some(cipher) = self.0.first() else {

@@ -1,8 +1,8 @@
 //! The pipelines of a node, and how other nodes copy them.
 //!
-//! A node numbers the changes of its list. Others hear the latest number with its gossip, and ask it for the
-//! changes since the last one that they have. So a change costs each node two small packets, and a node that
-//! joins gets the list in parts.
+//! A node numbers the changes to its list. Other nodes get the latest number by gossip, and request the
+//! changes that they lack. So a change costs each node two small packets, and a joining node gets the list in
+//! parts.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::packet::{put_record, take_record, take_text};
 use super::traffic::Refused;
 use super::{Error, Pipeline, Role};
 
-/// The largest number of pipelines on a node.
-const LIMIT: usize = 10_000;
+/// The maximum number of pipelines on a node.
+const MAX_PIPELINES: usize = 10_000;
 
 const ABOUT: u8 = 1;
 const PIPELINE: u8 = 2;
@@ -22,7 +22,7 @@ const PIPELINE: u8 = 2;
 /// A bit in the optional byte of flags that follows a pipeline's name.
 const MOVABLE: u8 = 1;
 
-/// What a node tells about itself with its pipelines.
+/// The details that a node advertises along with its pipelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct About {
     pub(super) http: Option<String>,
@@ -33,12 +33,12 @@ pub(super) struct About {
 pub(super) struct Services {
     about: About,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
-    /// The name of each pipeline at the number of its last change, and the other way round.
+    /// Maps the number of each pipeline's last change to its name.
     changes: BTreeMap<u64, String>,
     changed: HashMap<String, u64>,
-    /// The number of the last change. Number 1 is what the node tells about itself.
+    /// The number of the last change. Change 1 is the node's own details.
     last: u64,
-    /// The number of the last removal. The list has no trace of it, so copies from before begin anew.
+    /// The number of the last removal. Removals leave no trace in the list, so older copies must start over.
     removed: u64,
 }
 
@@ -95,8 +95,8 @@ impl Services {
         if known == Some(&pipeline) {
             return Ok(false);
         }
-        if known.is_none() && self.pipelines.len() == LIMIT {
-            return Err(Error::TooMany { name, limit: LIMIT });
+        if known.is_none() && self.pipelines.len() == MAX_PIPELINES {
+            return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
         self.last += 1;
         if let Some(before) = self.changed.insert(name.clone(), self.last) {
@@ -135,7 +135,7 @@ impl Services {
             record.extend(pipeline.epoch.to_be_bytes());
             record.extend(pipeline.lag.to_be_bytes());
             put_record(&mut record, name.as_bytes());
-            // At the end, where releases that don't know it stop reading.
+            // Appended at the end, where older releases ignore it.
             record.extend(pipeline.is_movable.then_some(MOVABLE));
             if 32 + records.len() + 1 + record.len() > room {
                 whole = false;
@@ -161,7 +161,7 @@ impl Services {
 pub(super) struct Copied {
     about: Arc<About>,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
-    /// A list that is on its way. The one before is shown until it is whole.
+    /// A list that is still arriving. The previous list is shown until this one is complete.
     coming: Option<BTreeMap<String, Pipeline>>,
     have: u64,
     removed: u64,
@@ -181,8 +181,8 @@ impl Copied {
         Ask { have: self.have, removed: self.removed }
     }
 
-    /// Applies a part. Returns whether the copy now has all changes, or nothing if the part doesn't continue
-    /// it.
+    /// Applies a part. Returns whether the copy now has all changes, or `None` if the part is out of
+    /// sequence.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let part = &mut part;
         let (since, removed) = (part.try_get_u64()?, part.try_get_u64()?);
@@ -234,7 +234,7 @@ mod tests {
         services
     }
 
-    /// Copies until the copy is whole, and returns the number of parts.
+    /// Copies until the copy is complete, and returns the number of parts.
     fn copy(services: &Services, copied: &mut Copied) -> usize {
         for parts in 1.. {
             let part = services.part(copied.ask(), 1_000);
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn more_pipelines_than_the_limit_and_long_names_are_refused() {
-        let mut services = services(LIMIT);
+        let mut services = services(MAX_PIPELINES);
         let error = services.set(Pipeline::new("one more", Role::Leader)).unwrap_err();
         assert!(matches!(error, Error::TooMany { .. }), "{error}");
         services.set(Pipeline::new("pipeline-0", Role::Standby)).expect("it is there already");

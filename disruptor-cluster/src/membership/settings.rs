@@ -28,12 +28,12 @@ pub struct Settings {
     pub(super) formats: Formats,
 }
 
-/// The smallest setting that leaves room for names of 100 characters: what every IPv4 host accepts.
-const SMALLEST_PACKET: usize = 548;
+/// The minimum packet size. Every IPv4 host accepts it, and it has room for names of 100 characters.
+const MIN_PACKET_BYTES: usize = 548;
 const LARGEST_PACKET: usize = 1_400;
 
 impl Settings {
-    /// Names the node, and sets the address on which it takes gossip. With port 0, the system chooses one.
+    /// Sets the node's name and its gossip address. With port 0, the OS chooses a port.
     pub fn new(name: impl Into<String>, bind: SocketAddr) -> Self {
         Self {
             name: name.into(),
@@ -52,20 +52,19 @@ impl Settings {
         }
     }
 
-    /// Sets the address at which other nodes reach this one, where that isn't the address on which it
-    /// listens.
+    /// Sets the address at which other nodes reach this one, if it differs from the bind address.
     pub fn advertise(self, address: SocketAddr) -> Self {
         Self { advertise: Some(address), ..self }
     }
 
-    /// Adds a node to join, as `host:port`. The node asks its seeds whenever it knows no other living node,
-    /// so they may start later. A node ignores itself here: all can have the same list.
+    /// Adds a node to join, as `host:port`. The node contacts its seeds whenever it knows no other live node,
+    /// so seeds may start later. A node ignores its own address, so all nodes can use the same list.
     pub fn seed(mut self, seed: impl Into<String>) -> Self {
         self.seeds.push(seed.into());
         self
     }
 
-    /// Adds a secret. The first one encrypts; packets under the others are read, too.
+    /// Adds a secret. The first one encrypts; all are accepted for decryption.
     pub fn secret(mut self, secret: Secret) -> Self {
         self.secrets.push(secret);
         self
@@ -76,22 +75,23 @@ impl Settings {
         Self { http: Some(address.into()), ..self }
     }
 
-    /// Sets the version of this node's program, which other nodes see.
+    /// Sets the software version that this node advertises.
     pub fn version(self, version: impl Into<String>) -> Self {
         Self { version: version.into(), ..self }
     }
 
-    /// Sets how often the node checks another one. The default is 1 s. A third of it is the time to answer.
+    /// Sets how often the node probes another node. The default is 1 s. A probe times out after a third of
+    /// this interval.
     pub fn probe_interval(self, interval: Duration) -> Self {
         Self { probe_interval: interval, ..self }
     }
 
-    /// Sets how often the node sends news to three others. The default is 200 ms. Without news it sends none.
+    /// Sets how often the node sends updates, if there are any, to three other nodes. The default is 200 ms.
     pub fn gossip_interval(self, interval: Duration) -> Self {
         Self { gossip_interval: interval, ..self }
     }
 
-    /// Sets how long a suspected node has time to object. The default is 5 s.
+    /// Sets how long a suspected node has to refute the suspicion. The default is 5 s.
     pub fn suspicion(self, time: Duration) -> Self {
         Self { suspicion: time, ..self }
     }
@@ -144,14 +144,14 @@ impl Settings {
             return wrong("probe_interval", format!("{:?}", self.probe_interval), remedy);
         }
         if self.suspicion < self.probe_interval {
-            let remedy = "use at least the probe interval, or healthy nodes are taken for dead";
+            let remedy = "use at least the probe interval, or healthy nodes are declared dead";
             return wrong("suspicion", format!("{:?}", self.suspicion), remedy);
         }
         if self.forget_after < self.suspicion {
-            let remedy = "use at least the time of suspicion";
+            let remedy = "use at least the `suspicion` timeout";
             return wrong("forget_after", format!("{:?}", self.forget_after), remedy);
         }
-        if !(SMALLEST_PACKET..=LARGEST_PACKET).contains(&self.packet_size) {
+        if !(MIN_PACKET_BYTES..=LARGEST_PACKET).contains(&self.packet_size) {
             return wrong("packet_size", format!("{} bytes", self.packet_size), "use 548 to 1,400 bytes");
         }
         if self.http.as_ref().is_some_and(|http| http.len() > 200) {
@@ -163,8 +163,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns how long a node has time to answer.
-    pub(super) fn answer_time(&self) -> Duration {
+    /// Returns the timeout for another node's response.
+    pub(super) fn response_timeout(&self) -> Duration {
         self.probe_interval / 3
     }
 
@@ -172,7 +172,7 @@ impl Settings {
         let three = NonZeroUsize::new(3).expect("not zero");
         Config {
             probe_period: self.probe_interval,
-            probe_rtt: self.answer_time(),
+            probe_rtt: self.response_timeout(),
             num_indirect_probes: three,
             // Enough for some 10,000 nodes, even when a tenth of the packets is lost.
             max_transmissions: NonZeroU8::new(15).expect("not zero"),
@@ -180,7 +180,7 @@ impl Settings {
             remove_down_after: Some(self.forget_after),
             max_packet_size: NonZeroUsize::new(self.packet_size - OVERHEAD).expect("checked"),
             notify_down_members: true,
-            // The node's own exchange of lists does what these are for.
+            // Our own exchange of member lists replaces these.
             periodic_announce: None,
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(PeriodicParams { frequency: self.gossip_interval, num_members: three }),

@@ -26,14 +26,14 @@ enum Event {
 /// Nodes, and the packets between them. The seed decides everything that happens.
 struct Network {
     nodes: Vec<Node>,
-    /// What happens, by its time and in the order in which it was planned.
+    /// Scheduled events, ordered by time, then by insertion.
     events: BTreeMap<(Duration, u64), Event>,
     event: u64,
-    /// When each node has its next event of its own.
+    /// Each node's next timer deadline.
     passes: Vec<Duration>,
-    /// Nodes that neither send nor take packets.
+    /// Nodes that neither send nor receive packets.
     dead: Vec<bool>,
-    /// Nodes in different parts don't reach each other.
+    /// Each node's partition. Nodes in different partitions can't reach each other.
     parts: Vec<u8>,
     /// The share of packets that get lost.
     loss: f64,
@@ -109,7 +109,7 @@ impl Network {
         self.plan_pass(number);
     }
 
-    /// Lets a process go on that was stopped for some time.
+    /// Resumes a process that was suspended for some time.
     fn wake(&mut self, number: usize, stopped: Duration) {
         self.slept[number] += stopped;
         self.dead[number] = false;
@@ -117,7 +117,7 @@ impl Network {
         self.plan_pass(number);
     }
 
-    /// Adds nodes that join one after the other by the first one.
+    /// Adds nodes that join one at a time, with the first as their seed.
     fn join_all(&mut self, count: usize, settings: impl Fn(usize) -> Settings) {
         for number in 0..count {
             self.add(settings(number));
@@ -156,7 +156,7 @@ impl Network {
         }
     }
 
-    /// Sends what a node wants sent, and plans its next event.
+    /// Sends a node's outgoing packets, and schedules its next timer.
     fn settle(&mut self, from: usize) {
         for (to, packet) in self.nodes[from].take_outgoing() {
             assert!(packet.len() + SEAL <= self.packet_size, "a packet has {} bytes", packet.len() + SEAL);
@@ -194,7 +194,7 @@ impl Network {
                 }
                 Event::Packet { to, .. } if self.dead[to] => continue,
                 Event::Packet { from, to, packet } => {
-                    // Nodes refuse late and foreign packets, as in any network.
+                    // Nodes reject late and foreign packets, as on a real network.
                     let now = self.now - self.slept[to];
                     let _ = self.nodes[to].receive(address(from), &packet, now);
                     to
@@ -215,7 +215,7 @@ impl Network {
         self.now - begin
     }
 
-    /// Sends packets again that somebody has recorded.
+    /// Replays recorded packets.
     fn replay(&mut self, packets: &[(usize, usize, Vec<u8>)]) {
         for (from, to, packet) in packets {
             self.plan(self.now, Event::Packet { from: *from, to: *to, packet: packet.clone() });
@@ -227,7 +227,7 @@ impl Network {
         self.nodes[seen_by].others().find(|(node, _)| node.key == key).map(|(_, state)| state)
     }
 
-    /// Returns whether these nodes know each other as alive, and nobody else so.
+    /// Returns whether these nodes see each other, and no others, as alive.
     fn are_complete(&self, numbers: Range<usize>) -> bool {
         let alive = |number: usize| {
             self.nodes[number].others().filter(|(_, state)| *state == State::Alive).count() + 1
@@ -273,8 +273,8 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
     Cost { intervals: time.as_secs_f64(), mean, most: *network.sent.iter().max().unwrap() }
 }
 
-/// `docs/operating/membership.md` states these limits. More seeds find the spread: `SEEDS=20 cargo test … --
-/// --nocapture`.
+/// `docs/operating/membership.md` states these limits. To see the variance, use more seeds: `SEEDS=20 cargo
+/// test … -- --nocapture`.
 #[test]
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
@@ -398,7 +398,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     let mut network = Network::new(1);
     network.complete(2);
     network.recorded = Some(Vec::new());
-    // Probes have numbers up to 255. So there is an answer to each of them.
+    // Probe numbers go up to 255. Run long enough to record a response to each number.
     network.run(Duration::from_secs(300));
     let mut recorded = network.recorded.take().unwrap();
     recorded.retain(|(from, ..)| *from == 1);
@@ -409,7 +409,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     }
     assert_eq!(network.state(0, 1), Some(State::Down));
 
-    // A node that knows nothing would believe them.
+    // A freshly started node would otherwise believe the replayed packets.
     network.dead[0] = true;
     network.restart(0, settings(0));
     network.replay(&recorded);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// How many packets a node has sent, taken and refused since its start.
+/// How many packets a node has sent, received and rejected since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Traffic {
@@ -10,32 +10,32 @@ pub struct Traffic {
     pub sent: u64,
     /// The bytes in them.
     pub sent_bytes: u64,
-    /// Packets that the system didn't send.
+    /// Packets that the OS failed to send.
     pub unsent: u64,
-    /// Packets that were taken.
+    /// Packets that were accepted.
     pub received: u64,
     /// The bytes in them.
     pub received_bytes: u64,
-    /// Packets that no secret of this node opens, and those of other programs.
+    /// Packets that none of this node's secrets can decrypt, and packets from other programs.
     pub unreadable: u64,
     /// Packets in a format that this node doesn't read.
     pub other_format: u64,
-    /// Packets that came a second time, and those for a process that ran here before.
+    /// Duplicate packets, and packets addressed to an earlier process at this address.
     pub outdated: u64,
-    /// Packets whose content makes no sense.
+    /// Packets with invalid content.
     pub malformed: u64,
 }
 
-/// Why a packet isn't used.
+/// Why a packet was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
-    #[error("no secret opens the packet")]
+    #[error("no secret decrypts the packet")]
     Unreadable,
-    #[error("the packet has another format")]
+    #[error("the packet has an unsupported format")]
     OtherFormat,
-    #[error("the packet came before, or is for another process")]
+    #[error("the packet is a duplicate, or is for another process")]
     Outdated,
-    #[error("the packet ends early, or holds an unknown value")]
+    #[error("the packet is truncated, or holds an unknown value")]
     Malformed,
 }
 

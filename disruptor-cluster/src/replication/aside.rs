@@ -1,17 +1,18 @@
-//! Moves a replica that is in the way aside. Only retention and an explicit delete remove events.
+//! Moves an obsolete replica aside instead of deleting it. Only retention and an explicit delete remove
+//! events.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What stands between a directory's name and the time at which it was moved aside.
+/// The separator between a directory's name and the time at which it was moved aside.
 const INFIX: &str = ".aside-";
 
 /// Renames a directory to `NAME.aside-SECONDS`, with the seconds since 1970, and returns the new path.
 ///
 /// # Errors
-/// Returns the system's error if it can't be renamed.
+/// Returns the OS error if the directory can't be renamed.
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = split(directory)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

@@ -1,4 +1,4 @@
-//! What consumers have done and saved, until the leader sends it.
+//! The leader's queue of consumer progress, saved states and dead letters.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,14 +8,14 @@ use disruptor_engine::replica::{Progress, SavedState, Source};
 use super::record::{Extension, Record, StatePart};
 use crate::Error;
 
-/// The most bytes that a consumer's progress has beside its name and outcomes.
-const PROGRESS: usize = 32;
+/// The maximum size of a consumer's progress, excluding its name and outcomes.
+const MAX_PROGRESS_BYTES: usize = 32;
 
-/// Records about consumers that aren't on their way to the log, in order.
+/// The queue of consumer records that haven't been sent to the log yet.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     records: VecDeque<Record>,
-    /// The consumers whose last state was too large for the log, with its bytes.
+    /// The consumers whose last state was too large for the log, with that state's size.
     too_large: BTreeMap<String, u64>,
     /// The number of the next dead letter.
     dead_letters: Sequence,
@@ -48,7 +48,7 @@ impl Backlog {
 
     fn add_state(&mut self, state: SavedState, size: usize, keep: u64) {
         let total = state.bytes.len();
-        // A larger one would push events out of the log before standbys have read them.
+        // A larger state would push events out of the log before standbys have read them.
         if total as u64 > keep / 4 {
             self.too_large.insert(state.consumer.clone(), total as u64);
             return;
@@ -60,7 +60,7 @@ impl Backlog {
     fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
         let mut room = 0;
         for progress in all {
-            let bytes = PROGRESS + progress.consumer.len() + progress.outcomes.len();
+            let bytes = MAX_PROGRESS_BYTES + progress.consumer.len() + progress.outcomes.len();
             match self.records.back_mut() {
                 Some(Record::Progress(consumers)) if bytes <= room => consumers.push(progress.into()),
                 _ => {
@@ -76,14 +76,13 @@ impl Backlog {
         self.records.is_empty()
     }
 
-    /// Removes the first record, unless it is about events from `sent` on: those must be in the log before
-    /// it.
+    /// Removes the first record, unless it refers to events from `sent` on, which must reach the log first.
     pub(super) fn take(&mut self, sent: Sequence) -> Option<Record> {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }
 
-    /// Returns a lost record to the front of the backlog. If it has more than about `size` bytes, because
-    /// NATS has lowered its limit, it becomes several.
+    /// Returns a lost record to the front of the backlog. It is split if it exceeds about `size` bytes, which
+    /// happens when NATS has lowered its limit.
     pub(super) fn put_back(&mut self, record: Record, size: usize) {
         let smaller: Vec<_> = match record {
             Record::State(part) => split(&part, size).map(Record::State).collect(),
@@ -99,7 +98,7 @@ impl Backlog {
         smaller.into_iter().rev().for_each(|record| self.records.push_front(record));
     }
 
-    /// Returns why a state isn't copied.
+    /// Returns why a state isn't replicated.
     pub(super) fn problem(&self) -> Option<Error> {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })

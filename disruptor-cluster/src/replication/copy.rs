@@ -11,7 +11,7 @@ use super::stamp::Stamp;
 use super::term::History;
 use crate::Error;
 
-/// The stream of a standby, with its place in the log.
+/// A standby's stream, with its position in the log.
 pub(super) struct StreamCopy<'a> {
     pub(super) stream: &'a Stream,
     pub(super) source: &'a mut Source,
@@ -20,16 +20,16 @@ pub(super) struct StreamCopy<'a> {
     pub(super) is_quorum: bool,
     /// The snapshot whose events are being copied.
     pub(super) snapshot: Option<Snapshot>,
-    /// The parts of a saved state or dead letter that have come so far.
+    /// The parts of a saved state or dead letter that have arrived so far.
     parts: SavedState,
     batch: Batch,
 }
 
-/// What became of a record.
+/// The outcome of applying a record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     Yes,
-    /// It doesn't continue this replica's history. Only a leader can tell which events stay.
+    /// It doesn't continue this replica's history. Only a leader can decide which events to keep.
     Foreign,
     /// The files must be changed first.
     After(Next),
@@ -43,11 +43,11 @@ impl<'a> StreamCopy<'a> {
         is_quorum: bool,
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
-        // An interrupted cut has removed too many events.
+        // An interrupted truncation has removed too many events.
         if replica.next_sequence() < place.next {
             (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
         }
-        // A stream that wasn't replicated so far: no log has its events.
+        // The stream wasn't replicated until now, so no log has its events.
         place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
         let (parts, batch) = Default::default();
         Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
@@ -57,18 +57,19 @@ impl<'a> StreamCopy<'a> {
         History { ballot: self.place.rank(), end: self.replica.next_sequence() }
     }
 
-    /// Returns the sequence below which events are known to be acknowledged with the promise to keep them.
+    /// Returns the sequence below which events are known to be acknowledged, and so must be kept.
     pub(super) fn promised(&self) -> Sequence {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
 
-    /// Takes the next record, which [counts](Place::counts).
+    /// Applies the next record, which must [count](Place::counts).
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         let is_own = match record {
             Record::Leader(leader) => leader.instance == self.place.instance,
             _ => self.place.is_leader(),
         };
-        // Events bypass the log if they are too large for it, or if retention has removed them before.
+        // Events bypass the log if they are too large for it, or if retention removed them before they were
+        // sent.
         let has_gap = record.needs() > if is_own { self.replica.next_sequence() } else { self.place.next };
         if has_gap || !self.place.is_continued_by(stamp) {
             return Ok(Taken::Foreign);
@@ -84,7 +85,7 @@ impl<'a> StreamCopy<'a> {
         Ok(taken)
     }
 
-    /// Sees whether this replica has events that a new leader doesn't have.
+    /// Checks whether this replica has events that a new leader lacks.
     fn check_leader(&self, leader: &Leader, stamp: &Stamp, is_own: bool) -> Taken {
         let end = match stamp.term() {
             Some(term) if term.id == self.place.term_id() => return Taken::Yes,
@@ -97,7 +98,8 @@ impl<'a> StreamCopy<'a> {
             }
             None => leader.next,
         };
-        // If this replica reads old records again, the events that it has promised to keep come later.
+        // When this replica rereads old records, the acknowledged events that it must keep are further on in
+        // the log.
         let end = end.max(self.promised());
         if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
     }
@@ -126,7 +128,7 @@ impl<'a> StreamCopy<'a> {
         Ok(Taken::Yes)
     }
 
-    /// Returns the first of these events for which this replica has another one.
+    /// Returns the first of these events that differs from this replica's.
     pub(super) fn first_difference(&mut self, theirs: &Batch) -> Result<Option<Sequence>, Error> {
         self.sync()?;
         self.source.read_stored(theirs.first()..theirs.end(), &mut self.batch, usize::MAX)?;
@@ -176,19 +178,20 @@ impl<'a> StreamCopy<'a> {
     }
 
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
-        // Behind a letter that only this replica has, all are sent again when it leads.
+        // If this replica has a dead letter that the log lacks, that one and all later ones are resent when
+        // it leads.
         if self.replica.add_dead_letter(stored)? == self.place.dead_letters {
             self.place.dead_letters += 1;
         }
         Ok(())
     }
 
-    /// Adds a part, and returns the whole after the last one.
+    /// Adds a part, and returns the complete value after the last part.
     fn assemble(&mut self, part: &StatePart) -> Option<SavedState> {
         if part.offset == 0 {
             self.parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
         }
-        // A replica that has missed the first parts keeps the state before, and the events since.
+        // A replica that missed the first parts keeps its previous state, and the events since that state.
         let SavedState { consumer, next, bytes } = &mut self.parts;
         if (&*consumer, *next, bytes.len()) != (&part.consumer, part.next, part.offset) {
             return None;

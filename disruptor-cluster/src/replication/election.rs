@@ -1,4 +1,4 @@
-//! Before a node writes to the log that it leads, it asks the other replicas what they have.
+//! Before a node claims leadership in the log, it polls the other replicas for their histories.
 
 use std::time::Duration;
 
@@ -40,14 +40,14 @@ pub(super) struct Candidate {
     pub(super) own: Standing,
     pub(super) voters: Vec<String>,
     pub(super) is_quorum: bool,
-    /// Whether it lets a replica with more events go first. That one may never manage to.
+    /// Whether it still defers to a replica with more events. That replica may never manage to take over.
     pub(super) is_patient: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Stand,
-    /// Another replica has more, and will stand.
+    /// Another replica has more events, and will stand for election.
     Defer,
     /// Without these nodes, an acknowledged event might be lost.
     Missing(Vec<String>),
@@ -79,7 +79,7 @@ impl Candidate {
     fn is_decided(&self, responses: &[Standing]) -> bool {
         let has_responded =
             |node: &String| *node == self.own.node || responses.iter().any(|it| it.node == *node);
-        // A replica that the log doesn't vouch for may not even know the present voters.
+        // A replica that is detached from the log may not even know the current voters.
         let is_informed = self.own.is_attached && !self.own.is_blank();
         is_informed
             && (self.voters.iter().all(has_responded)
@@ -125,7 +125,7 @@ impl Candidate {
     }
 }
 
-/// Responds to polls, also while the node's own thread waits for a poll or for its disk.
+/// Responds to polls, even while the node's own thread is waiting for a poll or for its disk.
 pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>) -> Option<()> {
     // While no replica has a history, nobody listens, and a new pipeline gets its leader without a timeout.
     standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
@@ -133,7 +133,7 @@ pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>)
     loop {
         if let Some(to) = polls.next().await?.reply {
             let response = talk::encode(&*standing.borrow());
-            talk.answer(to, response.into()).await;
+            talk.respond(to, response.into()).await;
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Brings a replica to the leader's place when the log can't: it is too far behind, or the log was rebuilt.
+//! Catches a replica up with the leader when the log can't: the replica is too far behind, or the log was
+//! rebuilt.
 //!
-//! The replica compares its events with the leader's, gives up those that differ, and fetches the rest.
+//! The replica compares its events with the leader's, discards those that differ, and fetches the rest.
 
 use std::ops::Range;
 
@@ -15,7 +16,7 @@ use super::talk::{Ask, Talk};
 use super::term::MIN_QUORUM_VOTERS;
 use crate::Error;
 
-/// The events that are compared at each step of the search for the first one that differs.
+/// How many events are compared at each step of the search for the first difference.
 const PROBE_EVENTS: Sequence = 16;
 
 /// The result of a step.
@@ -26,7 +27,7 @@ pub(super) enum Step {
     Joined,
     /// The files must be changed first.
     After(Next),
-    /// The leader of this term has other events than those that were acknowledged here, from this one on.
+    /// From this sequence on, the leader of this term has different events from those acknowledged here.
     Diverged {
         term: u64,
         leader: String,
@@ -39,7 +40,7 @@ impl StreamCopy<'_> {
         Error::Gap { next: self.place.next }
     }
 
-    /// Takes one step towards the leader's place.
+    /// Takes one step of catching up with the leader.
     pub(super) async fn join(&mut self, talk: &Talk) -> Result<Step, Error> {
         let Some(snapshot) = self.snapshot.take() else { return self.begin_join(talk).await };
         let from = self.place.next;
@@ -48,7 +49,7 @@ impl StreamCopy<'_> {
         }
         let (first, lengths, bytes) = self.fetch(talk, &snapshot, from..snapshot.next).await?;
         if first > from && first <= snapshot.next {
-            return Ok(Step::After(Next::Anew(first)));
+            return Ok(Step::After(Next::Reset(first)));
         }
         if first != from || lengths.is_empty() {
             return Err(self.gap());
@@ -69,22 +70,22 @@ impl StreamCopy<'_> {
         let common = self.common_end(talk, &snapshot).await?;
         let is_adopted = self.place.leader.is_none() && end > 0;
         if common < end && is_adopted {
-            return Ok(Step::After(Next::Anew(0)));
+            return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
-            // A choice doesn't cover a term that may have begun after it.
+            // An operator's resolve doesn't override a term that may have begun after it.
             let own = self.place.ballot();
             let is_resolved = term.is_some_and(|it| it.ballot.generation > own.generation.max(own.epoch));
             let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
-            return Ok(if is_resolved { Step::After(Next::Anew(0)) } else { diverged });
+            return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
         }
         // After a crash, a leader doesn't know its last acknowledgements, and no majority has vouched for
         // them.
         let may_be_acknowledged =
             self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
         if common < end && may_be_acknowledged {
-            return Ok(Step::After(Next::Anew(0)));
+            return Ok(Step::After(Next::Reset(0)));
         }
         (self.place.next, self.place.needs_snapshot) = (common.min(snapshot.next), true);
         if common < end {
@@ -96,7 +97,8 @@ impl StreamCopy<'_> {
         Ok(Step::More)
     }
 
-    /// Whether the snapshot is of a leader that this replica may follow. A former one may still respond.
+    /// Whether the snapshot comes from a leader that this replica may follow. A former leader may still
+    /// respond.
     fn may_follow(&self, snapshot: &Snapshot) -> bool {
         let Some(theirs) = &snapshot.term else {
             let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
@@ -107,8 +109,8 @@ impl StreamCopy<'_> {
                 && (theirs.is_established || theirs.term.admits(self.history()))
     }
 
-    /// Returns the sequence up to which this replica has the same events as the leader. Each event has the
-    /// time at which it was published, so histories that have parted never meet again.
+    /// Returns the sequence up to which this replica has the same events as the leader. Each event includes
+    /// its publication time, so histories that have diverged never match again.
     async fn common_end(&mut self, talk: &Talk, snapshot: &Snapshot) -> Result<Sequence, Error> {
         let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
         let mut high = self.replica.next_sequence().min(theirs);
@@ -154,7 +156,7 @@ impl StreamCopy<'_> {
         Ok((first, lengths, bytes))
     }
 
-    /// Takes the rest of a snapshot whose events are here.
+    /// Applies the rest of a snapshot once its events are stored.
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();

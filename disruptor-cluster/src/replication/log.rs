@@ -1,12 +1,12 @@
-//! The log of a replicated stream: a stream of JetStream, to which one node at a time can write.
+//! The log of a replicated stream: a JetStream stream that only one node at a time can write to.
 //!
-//! Each record says which one it follows (`Nats-Expected-Last-Sequence`). JetStream refuses it if another
-//! node has written since. So a former leader can't write, however long it was away.
+//! Each record names its predecessor (`Nats-Expected-Last-Sequence`), and JetStream rejects it if another
+//! node has written since. This fences off a former leader, however long it was away.
 //!
-//! It may have sent several records, though, and the new leader's first record takes the number of only one
-//! of them: the next one would fit again. So each record also names the epoch of its leader, and
-//! [`Place::counts`](super::place::Place::counts) tells readers which ones to skip. For the same reason, a
-//! leader sends only one record for each number in an epoch.
+//! But a former leader may have several records in flight. The new leader's first record takes the number of
+//! only one of them, so the following one would be accepted again. Each record therefore also names its
+//! leader's epoch, and [`Place::counts`](super::place::Place::counts) tells readers which records to skip.
+//! For the same reason, a leader sends only one record for each number in an epoch.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,23 +29,24 @@ use super::term::majority;
 use crate::provision::log_subject;
 use crate::{Cluster, Error};
 
-/// The time after which a request to JetStream has failed.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for JetStream requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time after which to ask again, because the server that was asked may be lost.
-const SHORT_PATIENCE: Duration = Duration::from_millis(500);
+/// The timeout before a request is retried, because the server that got it may be down.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time since a server was heard of after which it may be lost. Servers give a sign every second.
-const SILENT: Duration = Duration::from_secs(2);
+/// How long a server may be silent before it is suspected. Servers send a heartbeat every second.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 
-/// The pause before a server is asked again for a record that it should have.
-const SHORT: Duration = Duration::from_millis(5);
+/// The delay before a server is asked again for a record that it should have.
+const REFETCH_DELAY: Duration = Duration::from_millis(5);
 
-/// How often to ask any server for a record before the one that leads the log, whose answer costs more.
-const MISSES: u32 = 10;
+/// How many times a record is requested from any server before falling back to the log's leader, which is
+/// more expensive.
+const MAX_MISSES: u32 = 10;
 
-/// The answer to a record that was sent.
-pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<PublishAck, PublishError>> + Send>>;
+/// JetStream's pending response to a record.
+pub(crate) type PendingAck = Pin<Box<dyn Future<Output = Result<PublishAck, PublishError>> + Send>>;
 
 /// The log of one replicated stream.
 #[derive(Clone, Debug)]
@@ -57,7 +58,7 @@ pub(crate) struct Log {
     subject: String,
 }
 
-/// A record that isn't decoded yet, so that those that are read ahead stay small.
+/// A record that isn't decoded yet, which keeps the read-ahead buffer small.
 #[derive(Debug)]
 pub(crate) struct Stored {
     message: Bytes,
@@ -79,11 +80,11 @@ impl Stored {
     }
 }
 
-/// What the log has under a number.
+/// The result of reading a record by its number.
 #[derive(Debug)]
 pub(crate) enum Entry {
     Record(Stored),
-    /// It hasn't come yet.
+    /// It hasn't been written yet.
     Next,
     /// Retention has removed it, or NATS has lost it.
     Removed,
@@ -97,14 +98,14 @@ impl Log {
         Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), id, stream, subject })
     }
 
-    /// Returns the records that leaders send from now on, whether or not JetStream accepts them.
+    /// Subscribes to the records that leaders send from now on, whether or not JetStream accepts them.
     pub(crate) async fn overhear(&self) -> Result<Subscriber, Error> {
         let sent = self.cluster.client().subscribe(self.subject.clone()).await;
         sent.map_err(|error| Error::nats("listen to the leader", error))
     }
 
     /// Sends a record. It must follow the one with the number `after`.
-    pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<Answer, Error> {
+    pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<PendingAck, Error> {
         let message =
             PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
         let disconnect = self.cluster.disconnects().next();
@@ -120,12 +121,12 @@ impl Log {
 
     /// Returns the record with this number, which is known to be written.
     pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
-        for _ in 0..MISSES {
-            match self.ask("read the log", SHORT_PATIENCE, self.stream.direct_get(number)).await {
+        for _ in 0..MAX_MISSES {
+            match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
                 Ok(Ok(message)) => return Ok(read(message)),
                 // That server may be behind.
                 Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
-                    tokio::time::sleep(SHORT).await;
+                    tokio::time::sleep(REFETCH_DELAY).await;
                 }
                 _ => break,
             }
@@ -133,8 +134,7 @@ impl Log {
         self.get_surely(number).await
     }
 
-    /// Returns the record with this number as the server that leads the log has it. The record before it
-    /// must have been there.
+    /// Returns the record with this number from the log's leader. The previous record must be known to exist.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?;
         if state.last_sequence + 1 < number {
@@ -146,7 +146,7 @@ impl Log {
         if number > state.last_sequence {
             return Ok(Entry::Next);
         }
-        let message = self.ask("read the log", PATIENCE, self.stream.get_raw_message(number)).await?;
+        let message = self.ask("read the log", REQUEST_TIMEOUT, self.stream.get_raw_message(number)).await?;
         match message {
             Ok(message) => Ok(read(message)),
             Err(error) if matches!(error.kind(), RawMessageErrorKind::NoMessageFound) => Ok(Entry::Removed),
@@ -157,7 +157,7 @@ impl Log {
     /// Returns the number of the last record, and whether the log still has what a replica has read of it.
     pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
         let last = self.last().await?;
-        // Otherwise, the next record that counts shows it.
+        // In all other cases, the next record that counts will reveal a mismatch.
         if last == place.log && place.checksum.is_some() && !place.is_interrupted {
             let entry = self.get_surely(last).await?;
             return Ok((last, matches!(entry, Entry::Record(it) if it.stamp.checksum() == place.checksum)));
@@ -165,18 +165,19 @@ impl Log {
         Ok((last, last >= place.log))
     }
 
-    /// Lets another server lead the log if this one does. Only that server's loss would stop all writes, for
-    /// 4 to 9 seconds, which no setting of nats-server shortens.
+    /// Moves the log's leadership off this NATS server. Losing the log's leader stops all writes for 4 to 9
+    /// seconds, and no setting of nats-server shortens that.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
-        let is_there = |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < SILENT;
+        let is_there =
+            |replica: &&PeerInfo| replica.current && !replica.offline && replica.active < MAX_SILENCE;
         let other = cluster.replicas.iter().find(is_there);
         let Some(other) = other.filter(|_| cluster.leader.as_deref() == Some(server)) else { return Ok(()) };
         let subject = format!("STREAM.LEADER.STEPDOWN.{}", self.stream.cached_info().config.name);
         let wish = serde_json::json!({"placement": {"preferred": other.name}});
         let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;
         answer.map_err(|error| Error::nats("move the log's leader", error))?;
-        // Until the next one leads, records would get lost.
+        // Records would be lost until the new leader is elected.
         while self.info().await.ok().and_then(|info| info.cluster?.leader).is_none_or(|now| now == server) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -193,14 +194,14 @@ impl Log {
         Ok(self.state().await?.last_sequence)
     }
 
-    /// Does the same, but fails if records couldn't be written. The server that leads the log goes on
-    /// responding for some ten seconds after it has lost the others.
+    /// Like [`last`](Self::last), but fails if the log isn't writable. The log's leader keeps responding for
+    /// about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
         // While no server leads the log, any of them may respond.
         let led = info.cluster.filter(|cluster| cluster.leader.is_some());
         let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
-        let heard = others.iter().filter(|other| !other.offline && other.active < SILENT).count();
+        let heard = others.iter().filter(|other| !other.offline && other.active < MAX_SILENCE).count();
         if 1 + heard < majority(info.config.num_replicas) {
             return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
         }
@@ -216,23 +217,23 @@ impl Log {
             let mut requests = FuturesUnordered::new();
             loop {
                 requests.push(self.stream.get_info());
-                // While the servers elect another one to lead the log, a request gets no answer.
-                if let Ok(Some(info)) = tokio::time::timeout(SHORT_PATIENCE, requests.next()).await {
+                // Requests get no response while the servers elect a new leader for the log.
+                if let Ok(Some(info)) = tokio::time::timeout(ATTEMPT_TIMEOUT, requests.next()).await {
                     return info;
                 }
             }
         };
-        let info = self.ask("look at the log", PATIENCE, ask_again).await?;
+        let info = self.ask("inspect the log", REQUEST_TIMEOUT, ask_again).await?;
         match info {
-            // JetStream has responded, but not with the log: it has lost it.
+            // JetStream responded that the log doesn't exist, so it has lost the log.
             Err(error) if error.kind() == RequestErrorKind::Other => {
                 Ok(self.cluster.provision_log(&self.pipeline, self.id).await?.cached_info().clone())
             }
-            info => info.map_err(|error| Error::nats("look at the log", error)),
+            info => info.map_err(|error| Error::nats("inspect the log", error)),
         }
     }
 
-    /// Waits for an answer for this long, or until the connection ends.
+    /// Waits for a response until the timeout, or until the connection is lost.
     async fn ask<T>(
         &self,
         what: &'static str,
@@ -242,7 +243,7 @@ impl Log {
         let disconnect = self.cluster.disconnects().next();
         tokio::select! {
             answer = tokio::time::timeout(limit, answer) => answer.map_err(|late| Error::nats(what, late)),
-            () = disconnect => Err(Error::nats(what, "the connection has ended")),
+            () = disconnect => Err(Error::nats(what, "the connection was lost")),
         }
     }
 }
@@ -251,7 +252,7 @@ fn read(message: StreamMessage) -> Entry {
     Entry::Record(Stored::new(message.payload, &message.headers))
 }
 
-/// Whether another record came before.
+/// Whether the write failed because another record was written first.
 pub(crate) fn is_overtaken(error: &PublishError) -> bool {
     error.kind() == PublishErrorKind::WrongLastSequence
 }

@@ -1,4 +1,4 @@
-//! A stream on several machines: one node leads, and the others have copies that can take over.
+//! A stream on several machines: one node leads, and the others keep replicas and can take over.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -52,7 +52,8 @@ pub const REPLICATE: &str = "replicate";
 /// When an event of a replicated stream is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Once it is on the leader's disk. Copies follow, and a failover can lose the last events.
+    /// Once it is on the leader's disk. Replication is asynchronous, so a failover can lose the latest
+    /// events.
     Async,
     /// Once it is in the log, and on the disks of a majority of the [voters](Details::voters). A failover
     /// loses nothing that was committed.
@@ -60,71 +61,74 @@ pub enum Consistency {
     Quorum,
 }
 
-/// Returns the `id` with which the copy in this directory was [started](Replication::start), or `None` if
-/// there is no copy.
+/// Returns the `id` with which the replica in this directory was [started](Replication::start), or `None` if
+/// there is no replica.
 #[must_use]
 pub fn copy_id(directory: &Path) -> Option<u64> {
     place::Place::stored(directory).ok().flatten().map(|place| place.id)
 }
 
-/// The program that uses a replicated stream.
+/// The application that uses a replicated stream.
 pub trait Host: Send + 'static {
-    /// Takes the stream, which is a copy for now. This is called again after each [`release`](Self::release).
+    /// Receives the stream, as a standby for now. This is called again after each [`release`](Self::release).
     fn follow(&mut self, stream: Stream);
 
-    /// Begins to lead: the events of earlier leaders are committed, publishers work, and stages can start.
+    /// Called when this node becomes the leader: the events of earlier leaders are committed, publishers
+    /// work, and stages can start.
     fn lead(&mut self);
 
-    /// Drops every handle of the stream, because its files must be changed or the node ends.
+    /// Must drop every handle of the stream, because its files are about to change or the node is stopping.
     fn release(&mut self);
 
-    /// Returns why the program can't use the stream that it was given. Its node then doesn't lead, and gives
-    /// it the stream again after a while.
+    /// Returns why the application can't use the stream. While there is a problem, the node doesn't lead, and
+    /// passes the stream again after a delay.
     fn problem(&self) -> Option<String> {
         None
     }
 
-    /// Whether the stream is known to have events on some node. An empty replica then doesn't begin a history
-    /// of its own when the log is empty, but waits for that node.
+    /// Whether the stream is known to have events on some node. If so, an empty replica that finds an empty
+    /// log waits for that node, instead of starting a new history.
     fn expects_events(&self) -> bool {
         false
     }
 
-    /// Takes a line for the program's log: a change of role or of voters, or events that were moved aside.
+    /// Receives a line for the application's log: a change of role or of voters, or events that were moved
+    /// aside.
     fn log(&mut self, _line: &str) {}
 }
 
-/// What a node does for a stream.
+/// A node's role in a replicated stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It has a copy.
+    /// It keeps a replica, and can take over.
     #[default]
     Standby,
-    /// It gives events their sequences, and runs the stages.
+    /// It assigns sequences to events, and runs the stages.
     Leader,
 }
 
 /// The state of a replicated stream, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// What this node does.
+    /// This node's role.
     pub role: Role,
     /// The name of the node that leads.
     pub leader: Option<String>,
-    /// The address at which clients reach it.
+    /// The leader's URL for clients.
     pub url: Option<String>,
-    /// It rises with each leader, and when a leader has to send records again.
+    /// Increases with each new leader, and whenever a leader has to resend records.
     pub epoch: u64,
-    /// The sequence after the last event that has a copy, for a leader, or that this copy has.
+    /// On a leader, the sequence after the last replicated event. On a standby, the sequence after its last
+    /// event.
     pub next: Sequence,
-    /// The number of events that this copy is behind.
+    /// How many events this replica lags behind the leader.
     pub lag: u64,
     /// Why the stream can't be replicated now.
     pub problem: Option<String>,
 }
 
 impl Status {
-    /// Returns the result of a promotion that has had this much time.
+    /// Returns the result of a promotion whose timeout was `limit`.
     ///
     /// # Errors
     /// Returns [`Error::Promotion`] if this node doesn't lead.
@@ -140,23 +144,23 @@ impl Status {
     }
 }
 
-/// What [`Status`] doesn't say about a replicated stream.
+/// Further state of a replicated stream, beyond [`Status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Details {
-    /// The nodes of which a majority must have an event on disk before it is committed under
-    /// [`Quorum`](Consistency::Quorum). A replica becomes one when it has caught up.
+    /// The voting nodes. Under [`Quorum`](Consistency::Quorum), an event is committed once a majority of them
+    /// have it on disk. A replica becomes a voter when it has caught up.
     pub voters: Vec<String>,
-    /// How often this node has seen another node take the lead, or has taken it over itself.
+    /// How many changes of leader this node has seen, including its own takeovers.
     pub failovers: u64,
-    /// Whether this replica works, and knows a leader that takes events.
+    /// Whether this replica is healthy, and knows a leader that accepts events.
     pub is_available: bool,
-    /// What an operator should look at, although events are taken.
+    /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,
     is_resolving: bool,
 }
 
-/// A replicated stream of this node. Dropping it ends it at once, without a handover.
+/// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
 #[derive(Debug)]
 pub struct Replication {
     commands: mpsc::Sender<Command>,
@@ -170,15 +174,15 @@ pub struct Replication {
 enum Command {
     /// Take over from the leader, within this time.
     Promote(Duration),
-    /// Hand over, and end within this time.
+    /// Hand over, and stop within this time.
     Stop(Duration),
-    /// Do the same, and cease to be a voter.
+    /// Like `Stop`, and also leave the voters.
     Leave(Duration),
     /// Lead with this replica's history, whatever the others have.
     Resolve,
 }
 
-/// A task that ends when this is dropped.
+/// A task that is aborted when this is dropped.
 #[derive(Debug)]
 struct Task(tokio::task::JoinHandle<()>);
 
@@ -189,13 +193,13 @@ impl Drop for Task {
 }
 
 impl Replication {
-    /// Follows the stream with this name in this directory, and leads it when no other node does. The number
-    /// `id` tells the stream from a former one with the same name: a replica of that is [moved
-    /// aside](move_aside). A stream that wasn't replicated so far keeps its events if no other node has any.
+    /// Replicates the named stream into this directory, and leads it when no other node does. `id`
+    /// distinguishes the stream from an earlier one with the same name, whose replica is [moved
+    /// aside](move_aside). A stream that wasn't replicated before keeps its events if no other node has any.
     ///
     /// # Errors
-    /// Returns [`Error::Thread`] if the system can't start a thread. Every other problem is in the
-    /// [status](Self::status), and the node tries again.
+    /// Returns [`Error::Thread`] if the OS can't start a thread. All other problems are reported in the
+    /// [status](Self::status), while the node retries.
     pub fn start(
         cluster: &Arc<Cluster>,
         (name, id): (&str, u64),
@@ -216,21 +220,21 @@ impl Replication {
         Ok(Self { commands, status, details, cluster: Arc::clone(cluster) })
     }
 
-    /// Returns the present state.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 
-    /// Returns the rest of the present state.
+    /// Returns further details of the current status.
     #[must_use]
     pub fn details(&self) -> Details {
         self.details.borrow().clone()
     }
 
-    /// Makes this replica's history that of the stream, and this node its leader and only voter. Replicas
-    /// with other events move them aside. Call it when too many replicas are lost for good, or when they
-    /// have [diverged](Error::Diverged). It returns at once, and the node tries for 15 s.
+    /// Makes this replica's history authoritative, and this node the leader and only voter. Replicas with
+    /// different events move them aside. Call it when too many replicas are permanently lost, or when they
+    /// have [diverged](Error::Diverged). It returns immediately, and the node keeps trying for 15 s.
     pub fn ask_to_resolve(&self) {
         self.details.send_modify(|details| details.is_resolving = true);
         if self.commands.try_send(Command::Resolve).is_err() {
@@ -238,7 +242,8 @@ impl Replication {
         }
     }
 
-    /// Whether the node still tries to [resolve](Self::ask_to_resolve). If it then leads, it has done so.
+    /// Whether the node is still trying to [resolve](Self::ask_to_resolve). If it leads afterwards, it
+    /// succeeded.
     #[must_use]
     pub fn is_resolving(&self) -> bool {
         self.details.borrow().is_resolving
@@ -254,7 +259,7 @@ impl Replication {
                 return status;
             }
             let changed = self.cluster.block_on(async || tokio::time::timeout(left, changes.changed()).await);
-            // A timeout and the end of the thread leave the last state.
+            // On timeout, or if the thread has exited, return the last status.
             if !matches!(changed, Ok(Ok(()))) {
                 return self.status();
             }
@@ -267,11 +272,13 @@ impl Replication {
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // A full queue has promotions already, and a thread that has ended can't lead.
+        // Errors are harmless: a full queue already holds promotions, and a thread that has exited can't
+        // lead.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 
-    /// Makes this node the leader. The present one finishes what it has taken, and then hands over.
+    /// Makes this node the leader. The current leader finishes the events that it has accepted, and then
+    /// hands over.
     ///
     /// # Errors
     /// Returns [`Error::Promotion`] if this node doesn't lead after `limit`.
@@ -280,20 +287,19 @@ impl Replication {
         self.wait(limit, |status| status.role == Role::Leader).promoted(limit)
     }
 
-    /// Ends the replication. A leader first finishes what it has taken, and hands over to another node.
-    /// Returns false if that wasn't done in time.
+    /// Stops replication. A leader first finishes the events that it has accepted, and hands over to another
+    /// node. Returns false on timeout.
     #[must_use]
     pub fn stop(self, limit: Duration) -> bool {
         self.end(Command::Stop(limit), limit)
     }
 
-    /// Does what [`stop`](Self::stop) does, without blocking the thread.
+    /// Like [`stop`](Self::stop), without blocking the thread.
     pub async fn stop_async(self, limit: Duration) -> bool {
         unblock(move || self.stop(limit)).await
     }
 
-    /// Does what [`stop`](Self::stop) does, for good: the other replicas no longer count this one among the
-    /// [voters](Details::voters).
+    /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
         self.end(Command::Leave(limit), limit)
@@ -302,7 +308,7 @@ impl Replication {
     fn end(self, command: Command, limit: Duration) -> bool {
         let mut status = self.status.clone();
         let ended = async {
-            // A thread that has ended needs no command.
+            // A thread that has exited needs no command.
             let _ = self.commands.send(command).await;
             while status.changed().await.is_ok() {}
         };

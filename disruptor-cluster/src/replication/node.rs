@@ -18,16 +18,16 @@ use super::term::{History, MIN_QUORUM_VOTERS};
 use super::{Command, Consistency, Details, Host, REPLICATE, Role, Status, Task, move_aside};
 use crate::{Cluster, Error};
 
-/// The pause after a problem.
-pub(super) const PAUSE: Duration = Duration::from_millis(250);
+/// The delay before a retry.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The longest time for which this node asks the leader to hand over.
-const LONGEST: Duration = Duration::from_secs(3600);
+/// The maximum time for which this node keeps asking the leader to hand over.
+const MAX_PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How long a node tries to resolve. A wish that lingered could overrule a cluster that has recovered.
+/// How long a node tries to resolve. A stale request could overrule a cluster that has recovered.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The leases for which a node doesn't lead after its disk or its host has failed.
+/// For how many leases a node won't lead after its disk or its host has failed.
 const UNFIT_LEASES: u32 = 2;
 
 /// One node's part in a replicated stream.
@@ -42,19 +42,19 @@ pub(super) struct Node {
     pub(super) commands: mpsc::Receiver<Command>,
     status: watch::Sender<Status>,
     pub(super) details: watch::Sender<Details>,
-    /// What this replica responds to polls.
+    /// This replica's response to polls.
     standing: watch::Sender<Standing>,
     pub(super) talk: Talk,
     /// The last node that was seen to lead.
     last_leader: Option<String>,
-    /// Until when this node leaves the lead to others, because it has failed.
+    /// Until when this node won't lead, because it has failed.
     unfit_until: Instant,
-    /// Set when this node leaves for good: until when it waits to be dropped from the voters.
+    /// Set when this node leaves permanently: the deadline for being removed from the voters.
     pub(super) leaves_until: Option<Instant>,
     resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     is_given: bool,
-    /// Until when this node asks the leader to hand over. It outlasts errors, which open the stream again.
+    /// Until when this node asks the leader to hand over. It survives errors, which reopen the stream.
     asks_until: Instant,
 }
 
@@ -63,13 +63,13 @@ pub(super) struct Node {
 pub(super) enum Next {
     /// Open it as a standby.
     Open,
-    /// Cut it off at this event first: another node has given later sequences to other events.
+    /// Truncate it at this sequence first: another node has assigned the later sequences to different events.
     Cut(Sequence),
     /// Move it aside, and begin an empty replica with this event.
-    Anew(Sequence),
+    Reset(Sequence),
     /// Lead it, now that the log says so.
     Lead,
-    /// End.
+    /// Stop replicating.
     Stop,
 }
 
@@ -124,7 +124,7 @@ impl Node {
         self.cluster.settings().lease
     }
 
-    /// Changes the status that others see, and logs a change of role or leader.
+    /// Updates the published status, and logs a change of role or leader.
     pub(super) fn tell(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         let before = self.status.borrow().clone();
         let mut status = before.clone();
@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Tells other replicas what this one has, and operators who the voters are.
+    /// Publishes this replica's history to other replicas, and the voters to operators.
     pub(super) fn show(&mut self, place: &Place, end: Sequence, is_attached: bool) -> Standing {
         let standing = Standing {
             node: self.own_name().to_owned(),
@@ -185,15 +185,15 @@ impl Node {
         Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
     }
 
-    /// Leaves the lead to others for a while.
+    /// Keeps this node from leading for a while.
     pub(super) fn set_unfit(&mut self) {
         self.unfit_until = Instant::now() + self.lease() * UNFIT_LEASES;
         self.standing.send_modify(|standing| standing.can_lead = false);
     }
 
-    /// Takes a command, or the end of all commands. Returns whether the node should stop.
+    /// Handles a command, or `None` if the channel is closed. Returns whether the node should stop.
     pub(super) fn obey(&mut self, command: Option<Command>) -> bool {
-        let until = |limit: Duration| Instant::now() + limit.min(LONGEST);
+        let until = |limit: Duration| Instant::now() + limit.min(MAX_PROMOTION_TIMEOUT);
         match command {
             Some(Command::Promote(limit)) => self.asks_until = until(limit),
             Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
@@ -207,7 +207,7 @@ impl Node {
         Instant::now() < self.asks_until && self.can_lead()
     }
 
-    /// Whether an operator wants this replica's history to hold.
+    /// Whether an operator has asked to make this replica's history authoritative.
     pub(super) fn resolves(&mut self) -> bool {
         if self.resolves_until.is_some_and(|until| Instant::now() >= until) {
             self.end_resolving();
@@ -221,11 +221,11 @@ impl Node {
         }
     }
 
-    /// Reports a problem, and waits a little. Returns whether the node should stop.
+    /// Reports a problem, and waits before the retry. Returns whether the node should stop.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         self.tell(false, |status| status.problem = Some(problem.to_string()));
         self.resolves();
-        let command = tokio::time::timeout(PAUSE, self.commands.recv()).await;
+        let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
         command.is_ok_and(|command| self.obey(command))
             || self.leaves_until.is_some_and(|until| Instant::now() >= until)
     }
@@ -258,10 +258,10 @@ impl Node {
         }
         match *first {
             Next::Cut(to) => self.cut(to)?,
-            Next::Anew(from) => self.begin_anew(from)?,
+            Next::Reset(from) => self.reset(from)?,
             Next::Open | Next::Lead | Next::Stop => {}
         }
-        // A later error must not cut the stream again.
+        // A later error must not truncate the stream again.
         *first = Next::Open;
         let mut place = Place::read(&self.directory, self.id)?;
         let stream = self.open()?;
@@ -279,7 +279,7 @@ impl Node {
         };
         let problem = result.as_ref().err().map(ToString::to_string);
         self.tell(false, |status| (status.role, status.problem) = (Role::Standby, problem));
-        // The stream can only end once nobody is asked to confirm its events.
+        // The stream can't close while it is waiting for the source to confirm its events.
         drop(source);
         self.host.release();
         self.is_given = false;
@@ -297,8 +297,8 @@ impl Node {
 
     fn cut(&mut self, to: Sequence) -> Result<(), Error> {
         match replica::cut(&self.directory, &self.options, to) {
-            // Retention has removed everything that could stay.
-            Err(ConsumeError::Gone { .. }) => return self.begin_anew(to),
+            // Retention has already removed every event below the truncation point.
+            Err(ConsumeError::Gone { .. }) => return self.reset(to),
             cut => cut?,
         }
         let journal = self.directory.join("journal");
@@ -319,7 +319,7 @@ impl Node {
     }
 
     /// Creates an empty replica that begins with `first`, because the leader can't continue this one.
-    fn begin_anew(&mut self, first: Sequence) -> Result<(), Error> {
+    fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = Place::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");
         let is_empty = |stream: Stream| stream.first_sequence().is_ok_and(|it| it == stream.next_sequence());

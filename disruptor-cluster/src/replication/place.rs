@@ -1,4 +1,4 @@
-//! How far a node has followed the log, in a small file beside the stream.
+//! A node's checkpoint: how far it has followed the log. It is stored in a small file beside the stream.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,25 +16,24 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
-/// What a node still knows after a restart.
+/// The checkpoint: the replication state that survives a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
-    /// Tells this directory from others, except from its clones.
+    /// Identifies this directory. Only its clones have the same value.
     pub(crate) instance: u64,
-    /// The log to which the rest belongs.
+    /// The id of the log that the other fields refer to.
     #[serde(rename = "log_id")]
     pub(crate) id: u64,
     /// The number of the last record that is part of the stream on the disk.
     pub(crate) log: u64,
-    /// The sequence after the last event of the log up to there.
+    /// The sequence after the last event up to that record.
     pub(crate) next: Sequence,
-    /// The last leader up to there.
+    /// The last leader up to that record.
     pub(crate) leader: Option<Leader>,
-    /// Whether a record of another epoch has come since that leader's first one.
+    /// Whether a record of another epoch has appeared since that leader's first record.
     #[serde(default)]
     pub(crate) is_interrupted: bool,
-    /// Whether the log alone can't bring this copy up to date. The events below `next` are right all the
-    /// same.
+    /// Whether the log alone can't bring this replica up to date. The events below `next` are still correct.
     #[serde(default)]
     pub(crate) needs_snapshot: bool,
     /// The checksum of the last record that counts, if it has one.
@@ -52,7 +51,7 @@ pub(crate) struct Place {
     /// The position of each consumer, as the log has it.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
-    /// The number of this replica's first dead letters that the log has had.
+    /// How many of this replica's dead letters, from the first, are known to have reached the log.
     #[serde(default)]
     pub(crate) dead_letters: Sequence,
 }
@@ -86,7 +85,8 @@ impl Place {
         self.rank = self.ballot();
     }
 
-    /// Returns the voters of the last term. Of a leader of an earlier version, only itself is known.
+    /// Returns the voters of the last term. For a leader of an earlier version, that is only the leader
+    /// itself.
     pub(crate) fn voters(&self) -> Vec<String> {
         let leader = || self.leader.iter().map(|leader| leader.node.clone()).collect();
         self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
@@ -100,8 +100,8 @@ impl Place {
         }
     }
 
-    /// Whether the next record of the log counts. A late one doesn't. Nor do those behind it: it may have
-    /// taken the number of the record that they continue.
+    /// Whether the log's next record counts. A late record from an earlier epoch doesn't. Nor do the records
+    /// after it, because the late one may have displaced their predecessor.
     pub(crate) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
         matches!(record, Record::Leader(_))
             || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
@@ -112,7 +112,7 @@ impl Place {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }
 
-    /// Takes another leader and its term.
+    /// Accepts a new leader and its term.
     pub(crate) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
         self.rank = self.rank();
         (self.leader, self.term) = (leader, term);
@@ -148,14 +148,14 @@ impl Place {
         self.is_interrupted = true;
     }
 
-    /// Returns the place of an empty replica that takes over from this one, and begins with `first`. It keeps
-    /// the term, so as to follow no earlier one.
+    /// Returns the checkpoint of an empty replica that replaces this one, starting at `first`. It keeps the
+    /// term, so that it won't follow an earlier one.
     pub(crate) fn emptied(self, first: Sequence) -> Self {
         let Self { instance, id, leader, term, .. } = self;
         Self { instance, id, leader, term, next: first, needs_snapshot: true, ..Self::default() }
     }
 
-    /// Reads the file in this directory, or begins a new copy of this log.
+    /// Reads the file in this directory, or starts a new replica of this log.
     pub(crate) fn read(directory: &Path, id: u64) -> Result<Self, Error> {
         if let Some(stored) = Self::stored(directory)? {
             return Ok(stored);
@@ -197,7 +197,7 @@ mod tests {
             Record::Leader(Leader { epoch, node: "a".into(), instance: 1, url: String::new(), next })
         };
         let event = |first| Record::Events { first, lengths: vec![0], bytes: Default::default() };
-        // The file of a version that knew no late records.
+        // A file from a version that didn't track late records.
         let stored = r#"{"instance": 1, "log_id": 1, "log": 0, "next": 0, "leader": null}"#;
         let mut place: Place = serde_json::from_str(stored).expect("it opens");
         let log = [

@@ -1,5 +1,5 @@
-//! The last records as the leader sent them. A standby that keeps up needn't fetch them from JetStream, which
-//! saves a round trip before each acknowledgement.
+//! The latest records, as the leader sent them. A standby that keeps up doesn't have to fetch them from
+//! JetStream, which saves a round trip before each ack.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use crate::Error;
 const MAX_RECORDS: usize = 256;
 const MAX_BYTES: usize = 32 << 20;
 
-/// Records that were sent to the log. JetStream may have refused any of them.
+/// Records that were sent to the log. JetStream may have rejected any of them.
 #[derive(Debug)]
 pub(super) struct Recent {
     records: Arc<Mutex<VecDeque<Stored>>>,
@@ -25,7 +25,7 @@ impl Recent {
         let mut sent = log.overhear().await?;
         let records: Arc<Mutex<VecDeque<Stored>>> = Arc::default();
         let shared = Arc::clone(&records);
-        // A task of its own bounds the memory while the standby waits for its disk.
+        // A separate task keeps memory bounded while the standby waits for its disk.
         let listener = tokio::spawn(async move {
             while let Some(message) = sent.next().await {
                 let mut records = shared.lock().unwrap_or_else(PoisonError::into_inner);

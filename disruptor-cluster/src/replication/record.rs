@@ -1,10 +1,10 @@
 //! The records of a replicated stream, formats 1 and 2.
 //!
-//! A record is one message of JetStream: the format's version (1 byte), whether the rest is compressed with
-//! LZ4 (1 byte), and a [`Record`] as `postcard` writes it. Behind [`Record::Events`] come the bytes of the
-//! events, one after another. Format 2 adds [`Record::State`], and only those records have it.
+//! A record is one JetStream message: the format version (1 byte), whether the rest is compressed with LZ4 (1
+//! byte), and a [`Record`] encoded with `postcard`. [`Record::Events`] is followed by the events' bytes, back
+//! to back. Format 2 adds [`Record::State`], and is used only for those records.
 //!
-//! An [`Extension`] stands behind a [`Record::Progress`] without consumers, where earlier versions ignore it.
+//! An [`Extension`] is appended to an empty [`Record::Progress`], where earlier versions ignore it.
 //! [`stamp`](super::stamp) describes the headers.
 
 use bytes::Bytes;
@@ -21,12 +21,12 @@ const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
 /// Smaller records aren't compressed, which would gain little.
-const WORTH_COMPRESSING: usize = 256;
+const MIN_COMPRESSED_BYTES: usize = 256;
 
 /// One record of a replicated stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Record {
-    /// A node begins to lead, or begins again because records of it were lost.
+    /// A node becomes the leader, or starts a new epoch because some of its records were lost.
     Leader(Leader),
     /// Events with consecutive sequences, from `first` on, with their lengths.
     Events {
@@ -35,9 +35,9 @@ pub(crate) enum Record {
         #[serde(skip)]
         bytes: Bytes,
     },
-    /// What named consumers have done.
+    /// The progress of named consumers.
     Progress(Vec<ConsumerProgress>),
-    /// The leader has ended. This node takes over, or any if it names none.
+    /// The leader has stepped down. The node `to` takes over, or any node if none is named.
     Handover { to: Option<String> },
     /// A part of the state that a consumer has saved.
     State(StatePart),
@@ -45,7 +45,7 @@ pub(crate) enum Record {
     Extension(Extension),
 }
 
-/// A record that a node can do without if it doesn't know it.
+/// An optional record, which older nodes can safely ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Extension {
     /// This consumer was removed.
@@ -68,18 +68,18 @@ pub(crate) struct StatePart {
 /// The node that leads, from a record on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leader {
-    /// It rises with each such record.
+    /// Increases with each such record.
     pub(crate) epoch: u64,
     pub(crate) node: String,
-    /// Tells a node from another one with the same name, and with another disk.
+    /// Distinguishes nodes with the same name but different disks.
     pub(crate) instance: u64,
-    /// The address at which clients reach it.
+    /// Its URL for clients.
     pub(crate) url: String,
-    /// The first event of this epoch. Events from there on that a former leader has are void.
+    /// The first sequence of this epoch. A former leader's events from this sequence on are void.
     pub(crate) next: Sequence,
 }
 
-/// [`Progress`], as a record has it.
+/// The wire format of [`Progress`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ConsumerProgress {
     pub(crate) consumer: String,
@@ -103,7 +103,7 @@ impl From<ConsumerProgress> for Progress {
 }
 
 impl Record {
-    /// Returns the sequence below which a copy must have all events before it takes this record.
+    /// Returns the sequence below which a replica must have all events before it applies this record.
     pub(crate) fn needs(&self) -> Sequence {
         match self {
             Self::Leader(Leader { next, .. }) | Self::State(StatePart { next, .. }) => *next,
@@ -138,7 +138,7 @@ impl Record {
     }
 }
 
-/// Turns records into messages, and uses its buffers again for each.
+/// Encodes records as messages, reusing its buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     plain: Vec<u8>,
@@ -170,7 +170,7 @@ impl Encoder {
         plain.clear();
         *plain = postcard::to_extend(record, std::mem::take(plain)).expect("memory is the only limit");
         plain.extend_from_slice(events);
-        if plain.len() >= WORTH_COMPRESSING {
+        if plain.len() >= MIN_COMPRESSED_BYTES {
             let room = lz4_flex::block::get_maximum_output_size(plain.len());
             compressed.resize(room.max(compressed.len()), 0);
             let length = lz4_flex::compress_into(plain, compressed).expect("there is enough room");

@@ -1,4 +1,4 @@
-//! What a replica needs to begin in the middle of the log, and how the leader hands that out.
+//! The snapshot that lets a replica start in the middle of the log, and how the leader serves it.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,15 +13,15 @@ use super::talk::{self, Ask, Talk};
 use super::term::Term;
 use crate::Error;
 
-/// How long the leader keeps a download for which nobody asks.
-const KEPT: Duration = Duration::from_secs(5);
+/// How long the leader keeps an idle download.
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// All that the log says up to a record, except the events.
+/// The state of the log up to a record, without the events.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     /// The number of the record.
     pub(super) log: u64,
-    /// The sequence after the last event up to there.
+    /// The sequence after the last event up to that record.
     pub(super) next: Sequence,
     pub(super) leader: Option<Leader>,
     pub(super) is_interrupted: bool,
@@ -29,7 +29,7 @@ pub(super) struct Snapshot {
     /// The consumer, the sequence and the bytes of each saved state.
     pub(super) states: Vec<(String, Sequence, Vec<u8>)>,
     pub(super) timers: Vec<(Sequence, Vec<u8>)>,
-    /// It follows the rest as a second value, which leaders of earlier versions don't send.
+    /// Encoded as a second value after the other fields. Leaders of earlier versions don't send it.
     #[serde(skip)]
     pub(super) term: Option<TermSnapshot>,
 }
@@ -99,7 +99,7 @@ pub(super) async fn download(talk: &Talk, mut ask: Ask) -> Option<Vec<u8>> {
     }
 }
 
-/// What standbys are fetching, each with the time of its last request.
+/// The downloads in progress, each with the time of its last request.
 #[derive(Debug, Default)]
 pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
 
@@ -125,6 +125,6 @@ impl Downloads {
     }
 
     pub(super) fn forget_old(&mut self) {
-        self.0.retain(|_, (_, asked)| asked.elapsed() < KEPT);
+        self.0.retain(|_, (_, asked)| asked.elapsed() < DOWNLOAD_IDLE_TIMEOUT);
     }
 }

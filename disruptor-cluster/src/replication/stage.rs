@@ -6,25 +6,25 @@ use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence, 
 use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use disruptor_runtime::{Fatal, Handler, HandlerResult};
 
-/// The pause before another try when the stream's ring is full.
-const PAUSE: Duration = Duration::from_micros(100);
+/// The delay before a retry when the stream's ring is full.
+const RETRY_DELAY: Duration = Duration::from_micros(100);
 
-/// A stage that publishes the events of a pipeline to a stream. Later stages see a batch once the stream has
-/// committed it, as its [`Consistency`](super::Consistency) says.
+/// A stage that publishes a pipeline's events to a stream. Downstream stages see a batch once the stream has
+/// committed it, according to its [`Consistency`](super::Consistency).
 ///
-/// Every error is [`Fatal`], so the pipeline ends when this node no longer leads.
-/// `docs/operating/replication.md` has a whole program.
+/// Every error is [`Fatal`], so the pipeline stops when this node no longer leads.
+/// `docs/operating/replication.md` has a complete program.
 #[derive(Debug)]
 pub struct Replicate {
     publisher: Publisher,
-    /// The most events that the stream takes at a time.
+    /// The maximum number of events that the stream accepts at once.
     ring: usize,
     limit: Duration,
     buffer: EncodeBuffer,
     /// The encoded events of the batch, and the end of each.
     bytes: Vec<u8>,
     ends: Vec<usize>,
-    /// The pipeline's sequence after the last event that was taken. A retry brings earlier ones again.
+    /// The pipeline's sequence after the last buffered event. A retry redelivers earlier events.
     next: Sequence,
 }
 
@@ -52,7 +52,7 @@ impl Replicate {
     /// Returns a stage that replicates only its argument, so that other stages can write other fields
     /// meanwhile: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        // Every error is fatal, so no batch of a closure comes again.
+        // Every error is fatal, so the closure never sees a batch twice.
         move |event: &T, end_of_batch| {
             self.take(event)?;
             self.commit_if_due(end_of_batch)
@@ -69,7 +69,7 @@ impl Replicate {
         if end_of_batch || self.ends.len() == self.ring { self.commit().map_err(Fatal::new) } else { Ok(()) }
     }
 
-    /// Publishes the events that were taken, and waits until they are committed.
+    /// Publishes the buffered events, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
         let (start, limit) = (Instant::now(), self.limit);
         let late = || {
@@ -83,7 +83,7 @@ impl Replicate {
             let message = |end: &usize| Message::new(&self.bytes[std::mem::replace(&mut begin, *end)..*end]);
             match self.publisher.try_publish_batch(self.ends.iter().map(message)) {
                 Err(PublishError::Full) if start.elapsed() >= limit => return Err(late().into()),
-                Err(PublishError::Full) => std::thread::sleep(PAUSE),
+                Err(PublishError::Full) => std::thread::sleep(RETRY_DELAY),
                 published => break published?,
             }
         };
@@ -99,7 +99,7 @@ impl Replicate {
 
 impl<E: Encode> Handler<E> for Replicate {
     fn on_start(&mut self) {
-        // A pipeline's sequences begin at 0, and one that has failed may have left events here.
+        // A new pipeline starts at sequence 0, and a failed one may have left events in the buffer.
         self.next = 0;
         self.bytes.clear();
         self.ends.clear();

@@ -19,7 +19,7 @@ const GENERATION: &str = "Disruptor-Generation";
 const CHECKSUM: &str = "Disruptor-Checksum";
 const TERM: &str = "Disruptor-Term";
 
-/// A record's checksum, and that of the record that it continues. The first one continues 0.
+/// A record's checksum, and that of its predecessor, which is 0 for the first record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) previous: u32,
@@ -32,7 +32,7 @@ pub(crate) struct Stamp {
     pub(crate) epoch: Option<u64>,
     pub(crate) generation: u64,
     pub(crate) link: Option<Link>,
-    /// The term as it is written, which later versions may extend.
+    /// The term's raw JSON, which later versions may extend.
     term: Option<String>,
 }
 
@@ -55,7 +55,7 @@ impl Stamp {
         [&previous[..], &epoch, term, message].into_iter().fold(0, crc32c::crc32c_append)
     }
 
-    /// Whether the message is the one that was written.
+    /// Whether the message matches its checksum.
     pub(crate) fn fits(&self, message: &[u8]) -> bool {
         self.link.is_none_or(|link| link.own == self.compute(link.previous, message))
     }

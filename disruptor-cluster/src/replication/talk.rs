@@ -1,7 +1,7 @@
-//! What nodes tell each other beside the log. Any of it can be lost, and is then repeated.
+//! Messages between nodes outside the log. Any of them can be lost, and is then resent.
 //!
-//! Messages are `postcard`. Earlier versions ignore what follows the part that they know, so later fields
-//! stand in a second value behind the first.
+//! Messages are encoded with `postcard`. Earlier versions ignore trailing bytes, so newer fields are appended
+//! as a second value.
 
 use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub(super) struct TermBeat {
     pub(super) checksum: Option<u32>,
     /// Whether a majority has accepted the term.
     pub(super) is_established: bool,
-    /// Whether the leader takes events.
+    /// Whether the leader accepts events.
     pub(super) is_serving: bool,
     /// The sequence after the last acknowledged event.
     pub(super) committed: Sequence,
@@ -57,15 +57,16 @@ pub(super) struct Ack {
     pub(super) diverges_at: Option<Sequence>,
 }
 
-/// What a standby asks the leader.
+/// A standby's request to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Ask {
-    /// What earlier versions ask instead of [`Stored`](Self::Stored). The response is a record of events.
+    /// The predecessor of [`Stored`](Self::Stored), sent by earlier versions. The response is a record of
+    /// events.
     Events { from: Sequence },
-    /// What earlier versions ask instead of a snapshot. It gets no response, and keeps the numbers of the
-    /// others.
+    /// The predecessor of `Snapshot`, sent by earlier versions. It gets no response, and remains so that the
+    /// other variants keep their numbers.
     Progress,
-    /// To hand over to this node. There is no response but the handover itself.
+    /// Hand over to this node. The only response is the handover itself.
     Handover { to: String },
     /// The first part of a new snapshot.
     Snapshot,
@@ -104,7 +105,7 @@ impl Talk {
         headers
     }
 
-    /// Whether a message isn't about another pipeline with the same name.
+    /// Whether a message belongs to this pipeline, rather than to another with the same name.
     pub(super) fn is_own(&self, message: &Message) -> bool {
         let id = message.headers.as_ref().and_then(|headers| headers.get(LOG_ID));
         id.is_none_or(|id| id.as_str() == self.id)
@@ -130,10 +131,10 @@ impl Talk {
         self.hear(self.own("poll")).await
     }
 
-    /// Sends a message, unless NATS is away: the client would queue it, and block once its queue is full.
+    /// Sends a message, unless NATS is down: the client would queue it, and block once its queue is full.
     async fn send(&self, subject: String, message: &impl Serialize) {
         if self.client.connection_state() == async_nats::connection::State::Connected {
-            // It is repeated.
+            // A lost message is resent later.
             let _ = self.client.publish_with_headers(subject, self.headers(), encode(message).into()).await;
         }
     }
@@ -151,7 +152,7 @@ impl Talk {
         self.send(self.own("ack"), ack).await;
     }
 
-    /// Asks all replicas what they have. Returns where their responses arrive.
+    /// Polls all replicas for their histories. Returns the inbox for their responses.
     pub(super) async fn poll(&self) -> Option<Subscriber> {
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.ok()?;
@@ -159,20 +160,20 @@ impl Talk {
         Some(responses)
     }
 
-    /// Asks the leader, and returns its response if one comes.
+    /// Sends a request to the leader, and returns its response, if any.
     pub(super) async fn ask(&self, ask: &Ask) -> Option<Bytes> {
         let response =
             self.client.request_with_headers(self.shared("ask"), self.headers(), encode(ask).into());
         Some(response.await.ok()?.payload)
     }
 
-    /// Asks for something that has no response.
+    /// Sends a request that has no response.
     pub(super) async fn tell(&self, ask: &Ask) {
         self.send(self.shared("ask"), ask).await;
     }
 
-    pub(super) async fn answer(&self, to: async_nats::Subject, response: Bytes) {
-        // The other node asks again.
+    pub(super) async fn respond(&self, to: async_nats::Subject, response: Bytes) {
+        // If the response is lost, the other node retries.
         let _ = self.client.publish(to, response).await;
     }
 }

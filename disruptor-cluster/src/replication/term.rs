@@ -1,44 +1,45 @@
-//! Terms: the time in which one process leads, and how the histories of replicas compare.
+//! Terms (the periods in which one process leads), and how the histories of replicas are ranked.
 //!
-//! JetStream decides who leads. But it can forget what it has accepted, so each term is also stored on the
-//! replicas' own disks, and a new leader acknowledges nothing before a majority of them has accepted it.
+//! JetStream decides who leads. But it can lose accepted writes, so each term is also stored on the replicas'
+//! own disks, and a new leader acknowledges nothing until a majority of the replicas have accepted its term.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-/// The number of voters from which a majority of them is needed. With fewer, a survivor must be able to go
-/// on alone, and then has only the log to rely on.
+/// The minimum number of voters for which a majority is required. With fewer, a survivor must be able to
+/// continue alone, relying only on the log.
 pub(super) const MIN_QUORUM_VOTERS: usize = 3;
 
 /// Orders terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
-    /// The epoch in which an operator has last chosen the history, or 0. That choice outranks other terms.
+    /// The epoch of the last resolve by an operator, or 0. A resolve outranks other terms.
     pub(crate) generation: u64,
     /// The term's first epoch.
     pub(crate) epoch: u64,
 }
 
-/// What a replica has. Among a majority of the voters, the greatest history has every acknowledged event.
+/// A summary of a replica's events. Among any majority of the voters, the greatest history has every
+/// acknowledged event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The last established term of which the replica has everything that its leader began with.
+    /// The last established term whose leader's initial events the replica has in full.
     pub(crate) ballot: Ballot,
     /// The sequence after its last event on the disk.
     pub(crate) end: Sequence,
 }
 
-/// What the first record of each epoch says about its term.
+/// A term, as described in the first record of each epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Term {
     pub(crate) ballot: Ballot,
-    /// Drawn for each election and never before, so not even a cloned machine has the same.
+    /// Drawn at random at each election, and not earlier, so that even a cloned machine gets a different id.
     pub(crate) id: u64,
-    /// What the leader had when it was elected.
+    /// The leader's history when it was elected.
     pub(crate) basis: History,
     /// The nodes whose disks count towards a majority.
     pub(crate) voters: Vec<String>,
-    /// Whether this record begins the log again, and so doesn't continue the records before it.
+    /// Whether this record restarts the log, and so doesn't continue the records before it.
     pub(crate) is_rebuild: bool,
 }
 

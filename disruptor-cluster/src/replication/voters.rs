@@ -1,4 +1,4 @@
-//! What a leader knows of the other replicas: how far their disks are, and which of them count.
+//! The leader's view of the other replicas: how far each has synced, and which are voters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use tokio::time::Instant;
 use super::talk::Ack;
 use super::term::{MIN_QUORUM_VOTERS, majority};
 
-/// The leases after which a voter that doesn't keep up is dropped, if three others remain.
+/// After how many leases a lagging voter is dropped, if three others remain.
 const SURPLUS_LEASES: u32 = 2;
 
 #[derive(Debug)]
 struct Peer {
     ack: Ack,
     heard: Instant,
-    /// When it last had everything, or had got further.
+    /// When it was last caught up, or last made progress.
     kept_up: Instant,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Voters {
     own: String,
     term: u64,
     peers: BTreeMap<String, Peer>,
-    /// No replica counts as silent for longer than since then.
+    /// Silence is measured from this instant at the earliest.
     since: Instant,
 }
 
@@ -35,7 +35,7 @@ impl Voters {
         Self { own, term, peers: BTreeMap::new(), since: now }
     }
 
-    /// Takes an acknowledgement. The log has the events below `next`.
+    /// Handles an ack. The log has the events below `next`.
     pub(super) fn hear(&mut self, ack: Ack, next: Sequence, now: Instant) {
         let before = self.peers.get(&ack.node);
         let has_moved = ack.next > before.and_then(|peer| peer.ack.next) || ack.next >= Some(next);
@@ -47,7 +47,7 @@ impl Voters {
         self.peers.insert(ack.node.clone(), Peer { ack, heard: now, kept_up });
     }
 
-    /// Gives all replicas their full time again, after an outage in which none could be heard.
+    /// Restarts every replica's timeout, after an outage in which none could be heard.
     pub(super) fn restart_timeouts(&mut self, now: Instant) {
         self.since = now;
     }
@@ -73,7 +73,7 @@ impl Voters {
         self.reached(voters, next, |ack| Some(ack.next?.min(next)))
     }
 
-    /// Whether a majority has taken the record with this number.
+    /// Whether a majority has applied the record with this number.
     pub(super) fn has_record(&self, voters: &[String], number: u64) -> bool {
         self.reached(voters, number, |ack| ack.next.map(|_| ack.log)) >= Some(number)
     }
@@ -84,7 +84,7 @@ impl Voters {
         node != self.own && now - kept_up > timeout
     }
 
-    /// Returns the voters that don't keep up, if the others are no majority.
+    /// Returns the lagging voters, if the remaining ones aren't a majority.
     pub(super) fn missing(&self, voters: &[String], timeout: Duration, now: Instant) -> Option<Vec<String>> {
         let lapsed: Vec<_> =
             voters.iter().filter(|node| self.has_lapsed(node, timeout, now)).cloned().collect();
@@ -96,7 +96,8 @@ impl Voters {
         self.peers.values().filter(is_present).map(|peer| &peer.ack)
     }
 
-    /// Returns a replica that has other acknowledged events than the leader, and the first of them.
+    /// Returns a replica whose acknowledged events differ from the leader's, and the first sequence that
+    /// differs.
     pub(super) fn diverged(&self, timeout: Duration, now: Instant) -> Option<(String, Sequence)> {
         self.present(timeout, now).find_map(|ack| Some((ack.node.clone(), ack.diverges_at?)))
     }
@@ -107,8 +108,8 @@ impl Voters {
         able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
     }
 
-    /// Returns the voters with one change that is due. Only one at a time keeps the majorities before and
-    /// after it overlapping. A replica that has the events below `recent` counts as caught up.
+    /// Returns the voters after one pending change. Changing one voter at a time ensures that the old and new
+    /// majorities overlap. A replica that has the events below `recent` counts as caught up.
     pub(super) fn change(
         &self,
         voters: &[String],

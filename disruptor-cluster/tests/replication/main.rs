@@ -113,8 +113,9 @@ fn a_record_that_a_former_leader_sent_comes_too_late() {
         second.wait_to_have(1);
         first.kill();
         second.wait_to_lead();
-        // The first leader had sent two records. The new leader's has taken the place of one of them, and the
-        // other one fits behind it: format 1, not compressed, events from sequence 1 on, one of 4 bytes.
+        // The first leader had sent two records. The new leader's record took the number of the first, and
+        // the second is accepted after it: format 1, not compressed, events from sequence 1, one event of 4
+        // bytes.
         server.write_late(1, b"\x01\x00\x01\x02\x01\x04late");
         second.publish(&["2", "3"]);
         first.resume(&server);
@@ -154,7 +155,8 @@ fn a_late_record_leaves_no_gap_among_committed_events() {
         let texts: Vec<_> = (0..40).map(|_| nodes::random(16 << 10)).collect();
         let texts: Vec<_> = texts.iter().map(String::as_str).collect();
         for _ in 0..3 {
-            // It takes the number of the leader's next record, and those after that fit behind it.
+            // It takes the number of the leader's next record, and the leader's later records are accepted
+            // after it.
             server.write_late(0, b"\x01\x00\x01\x02\x01\x04late");
             server.while_stopped(|| {
                 let mut publisher = first.stream().publisher();

@@ -10,7 +10,7 @@ use progress::{LONG, until};
 
 use crate::servers::Server;
 
-/// Has the stream while the node runs.
+/// Holds the stream while the node runs.
 #[derive(Clone, Default)]
 struct Program {
     stream: Arc<(Mutex<Option<Stream>>, Condvar)>,
@@ -83,11 +83,12 @@ impl Node {
         self.replication = Some(replication.expect("started"));
     }
 
-    /// Ends the node without a handover, as a crash would.
+    /// Stops the node without a handover, as a crash would.
     pub(crate) fn kill(&mut self) {
         let cluster = self.cluster.upgrade().expect("it runs");
         self.replication = None;
-        // Then its files are free. Its connection must end, too, or it would still deliver buffered records.
+        // Once the thread exits, its files are free. Its connection must close, too, or it would still
+        // deliver buffered records.
         until("its thread has ended", || Arc::strong_count(&cluster) == 1);
         until("the program has no stream", || self.program.stream.0.lock().expect("no panic").is_none());
     }

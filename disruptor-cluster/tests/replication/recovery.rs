@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::nodes::{Node, random};
 use crate::servers::Server;
 
-/// Starts a server whose standbys don't take a busy leader for a dead one.
+/// Starts a server with a long lease, so that standbys don't mistake a busy leader for a dead one.
 fn start_nats(scratch: &TempDir) -> Server {
     let mut server = Server::start(scratch.path());
     server.lease = Duration::from_millis(1500);
@@ -63,7 +63,7 @@ fn a_rolled_back_log_is_rebuilt_by_a_majority_without_the_leader() {
         b.kill();
         copy(&path("backup"), &path("nats"));
         server.resume();
-        // The log fits this replica, and yet it lacks an acknowledged event.
+        // The log continues this replica's history, but an acknowledged event is missing from it.
         c.resume(&server);
         wait_for_problem(&c, "too few replicas");
         b.resume(&server);
@@ -250,7 +250,7 @@ fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
         let [mut a, b, _c] = three(&server, &scratch);
         a.publish(&["1", "2", "3"]);
         let stream = a.stream();
-        // A note is replicated behind all that consumers have done before.
+        // A note is replicated after all earlier consumer progress.
         let note = |value: &[u8]| {
             stream.save_note("mode", value).expect("saved");
             assert!(stream.wait_for_notes(LONG));
@@ -333,7 +333,7 @@ fn a_crashed_leader_knows_its_last_acknowledged_event_when_the_others_have_lost_
         }
         a.lead();
         a.publish(&["acknowledged"]);
-        // A node that ends stores its position, which a crash doesn't.
+        // A node stores its position when it stops, but not when it crashes.
         let position = std::fs::read(path("a/consumers/replicate/position")).expect("it is there");
         server.kill();
         [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);

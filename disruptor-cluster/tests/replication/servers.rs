@@ -10,16 +10,16 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::Stream;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A nats-server with JetStream on loopback. It ends with this value.
+/// A nats-server with JetStream on loopback. It is killed when this value is dropped.
 pub(crate) struct Server {
     child: Option<Child>,
     directory: std::path::PathBuf,
     port: u16,
-    /// The bytes that nodes let it keep of a log.
+    /// The nodes' `keep` setting.
     pub(crate) keep: u64,
     /// How long its standbys wait for a silent leader.
     pub(crate) lease: Duration,
-    /// The bytes of the largest message, from its next start on.
+    /// The maximum message size, from the next start on.
     pub(crate) max_payload: usize,
 }
 
@@ -67,7 +67,7 @@ impl Server {
         (context, log)
     }
 
-    /// Stops the server during this call, so that messages for it pile up.
+    /// Suspends the server during this call, so that messages for it pile up.
     pub(crate) fn while_stopped(&self, call: impl FnOnce()) {
         let server = Pid::from_child(self.child.as_ref().expect("it runs"));
         kill_process(server, Signal::STOP).expect("it runs");
@@ -89,7 +89,7 @@ impl Server {
             .expect("NATS_SERVER names the nats-server binary: run `ci/nats cargo test …`");
         let config = self.directory.with_extension("conf");
         std::fs::write(&config, format!("max_payload: {}", self.max_payload)).expect("it is written");
-        // It also ends when the test is killed.
+        // The server also exits if the test is killed.
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL"])
             .arg(program)

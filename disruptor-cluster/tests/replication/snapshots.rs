@@ -1,4 +1,4 @@
-//! Copies that the log no longer covers, and the saved states of consumers.
+//! Replicas that are too far behind for the log, and the saved states of consumers.
 
 use std::time::{Duration, SystemTime};
 
@@ -101,7 +101,7 @@ fn saved_states_reach_a_standby_through_the_log() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
-        // Only a handover brings the last state along, so a busy leader must not be replaced.
+        // Only a handover transfers the last state, so a busy leader must not be replaced.
         server.lease = Duration::from_secs(10);
         let first = Node::start(&server, &scratch, "a", Consistency::Quorum);
         first.wait_to_lead();
@@ -134,7 +134,7 @@ fn a_state_that_is_too_large_for_the_log_is_a_problem() {
         save(&node, "small");
         assert_eq!(node.replication().wait(LONG, |status| status.problem.is_none()).problem, None);
 
-        // The remedy works on a log that exists.
+        // The suggested fix works on an existing log.
         save(&node, &state);
         node.kill();
         server.keep = 1 << 20;
@@ -195,7 +195,7 @@ fn a_restarted_leader_keeps_a_state_that_is_newer_than_the_logs() {
         let state = random(100_000);
         save(&first, &state);
         first.kill();
-        // A crash leaves a place of up to a second ago, so the node reads its own records again.
+        // A crash leaves a checkpoint that is up to a second old, so the node rereads its own records.
         std::fs::write(&place, early_place).expect("it is written");
         first.resume(&server);
         check_state(&first, &state, 2);

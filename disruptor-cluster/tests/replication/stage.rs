@@ -10,7 +10,8 @@ use progress::within;
 use crate::nodes::Node;
 use crate::servers::Server;
 
-/// Passes the texts through a pipeline. Returns those that the stage after `replicate` got, and the failure.
+/// Passes the strings through a pipeline. Returns those that reached the stage after `replicate`, and the
+/// failure.
 fn run(stage: Replicate, texts: &[String]) -> (Vec<String>, Option<String>) {
     let (sender, seen) = mpsc::channel();
     let (mut producer, running) = disruptor! {

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 const JANUARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/flights-2013-01.csv");
 
-/// Some columns of the first flights of January, of one that was cancelled, and the table of them.
+/// A few columns of January's first flights and of one cancelled flight, and the expected table.
 const SAMPLE: &str = "\
 flight,dep_delay,carrier,origin
 1545,2,UA,EWR

@@ -65,10 +65,10 @@ impl Figures {
     }
 }
 
-/// Computes the figures of all symbols.
+/// Computes the statistics of all symbols.
 #[derive(Debug, Default)]
 pub struct Analytics {
-    /// Shared with those that show it.
+    /// Shared with the code that displays it.
     pub figures: Arc<Mutex<BTreeMap<Symbol, Figures>>>,
 }
 
@@ -92,7 +92,7 @@ impl Agent<Market> for Analytics {
     }
 }
 
-/// Answers queries: `GET /` lists all symbols, `GET /ACME` has one. Ends with the process.
+/// Serves queries until the process exits: `GET /` lists all symbols, and `GET /ACME` returns one.
 pub fn serve(server: &tiny_http::Server, figures: &Mutex<BTreeMap<Symbol, Figures>>) {
     for request in server.incoming_requests() {
         let describe = |figures: &Figures| {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::{Order, Side, Trade};
 
-/// The orders for one symbol that wait for others.
+/// The resting orders for one symbol.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Book {
     /// By price. The highest is the best.
@@ -16,8 +16,8 @@ pub struct Book {
 }
 
 impl Book {
-    /// Trades an order with those that wait, and keeps the rest. An order at any price doesn't wait. Calls
-    /// `done` with each order that will trade no more.
+    /// Matches an order against the resting orders, and rests the remainder, unless it is a market order.
+    /// Calls `done` with each order that is filled or cancelled.
     pub fn submit(&mut self, mut order: Order, mut traded: impl FnMut(Trade), mut done: impl FnMut(Order)) {
         while order.quantity > 0 {
             let (best, is_good) = match order.side {
@@ -79,7 +79,7 @@ impl Book {
         self.buys.values().chain(self.sells.values()).flatten().find(|order| order.id == id)
     }
 
-    /// Returns the number of waiting orders.
+    /// Returns the number of resting orders.
     #[must_use]
     pub fn len(&self) -> usize {
         self.buys.values().chain(self.sells.values()).map(VecDeque::len).sum()

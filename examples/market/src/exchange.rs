@@ -29,7 +29,7 @@ impl Exchange {
     /// # Errors
     /// Returns an error if its files can't be used.
     pub fn start(directory: &Path) -> Result<Self, BoxError> {
-        // Opened once here, so that a wrong path is an error at once, and not of the agent.
+        // Open it once here, so that a bad path fails at startup rather than inside the agent.
         drop(Storage::open(directory)?);
         let (state, figures) = (Arc::<Mutex<State>>::default(), Arc::<Mutex<BTreeMap<_, _>>>::default());
         let (own_state, own_figures, files) =
@@ -51,7 +51,7 @@ impl Exchange {
                 .agent(AgentOptions::new("storage", storage).accepts(|message| {
                     matches!(message, Market::Trade(_) | Market::Bar(_) | Market::Alert(..))
                 }))
-                // A feed that begins again must find the ids of what it has sent.
+                // A restarted feed must still find the ids of the orders that it has sent.
                 .stream(Options::new().id_window(1_000_000))
                 .durable(directory.join("stream"))
                 .start()?;
@@ -64,8 +64,8 @@ impl Exchange {
         self.engine.stream().expect("the exchange is durable")
     }
 
-    /// Returns the number of the last order, so that a feed continues there. Looks from the end, because the
-    /// agents may have published much since.
+    /// Returns the number of the last order, so that a feed can resume there. Searches backwards, because the
+    /// agents may have published many messages since.
     ///
     /// # Errors
     /// Returns an error if the stream can't be read.

@@ -14,11 +14,11 @@ pub fn order(id: u64, orders: u64) -> Order {
     let random = mix(id);
     let pick = |shift: u32, values: u64| (random >> shift) % values;
     let symbol = pick(0, SYMBOLS.len() as u64) as usize;
-    // The middle moves slowly, and differs for each symbol.
+    // The mid price drifts slowly, and differs for each symbol.
     let wave = ((id as f64 / 50_000.0 + symbol as f64).sin() * 500.0) as i64;
     let middle = (10_000 * (symbol as u64 + 1)).saturating_add_signed(wave);
     let side = if pick(8, 2) == 0 { Side::Buy } else { Side::Sell };
-    // Half of the orders cross the middle.
+    // Half of the orders cross the mid price.
     let price = if side == Side::Buy { middle + pick(16, 41) - 20 } else { middle + 20 - pick(16, 41) };
     Order {
         id,
@@ -26,7 +26,7 @@ pub fn order(id: u64, orders: u64) -> Order {
         account: pick(24, 1_000) as u32,
         symbol: SYMBOLS[symbol].parse::<Symbol>().expect("it is short"),
         side,
-        // One in 50 takes every price.
+        // One in 50 is a market order.
         price: if pick(34, 50) == 0 { 0 } else { price },
         quantity: 1 + pick(40, 500),
         time: OPENING + id * DAY / orders.max(1),

@@ -1,4 +1,4 @@
-//! A small exchange: five agents on one durable stream.
+//! A small exchange: four agents and a gateway on one durable stream.
 //!
 //! | agent | file | does |
 //! |---|---|---|
@@ -8,7 +8,7 @@
 //! | analytics | `analytics.rs` | computes bars, VWAP and volatility |
 //! | storage | `storage.rs` | writes trades and bars to SQLite and to compressed files |
 //!
-//! `docs/library/exchange.md` builds it up from an empty file.
+//! `docs/library/exchange.md` walks through it.
 
 pub mod analytics;
 pub mod book;

@@ -16,7 +16,7 @@ pub enum Market {
     Order(Order),
     /// An order that may trade.
     Accepted(Order),
-    /// An order that may not, with the reason.
+    /// An order that failed the risk check, with the reason.
     Refused(u64, String),
     /// Two orders have met.
     Trade(Trade),
@@ -52,7 +52,7 @@ pub struct Order {
     pub symbol: Symbol,
     /// Whether the account buys.
     pub side: Side,
-    /// The worst price that the account takes. 0 takes every price.
+    /// The limit price, or 0 for a market order.
     pub price: u64,
     /// How much is traded.
     pub quantity: u64,
@@ -80,7 +80,7 @@ pub enum Side {
 pub struct Trade {
     /// What was traded.
     pub symbol: Symbol,
-    /// The price, that of the order that came first.
+    /// The price, which is that of the resting order.
     pub price: u64,
     /// How much was traded.
     pub quantity: u64,
@@ -105,7 +105,7 @@ pub struct Bar {
     pub volume: u64,
 }
 
-/// A large order that trades in equal parts at equal times.
+/// A large order that is traded in equal slices at regular intervals.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Twap {
     /// The next part.

@@ -7,11 +7,11 @@ use disruptor_engine::{Agent, BoxError, Context};
 use crate::message::{Market, Order, Side};
 
 /// The largest order.
-const MOST_QUANTITY: u64 = 10_000;
-/// The largest difference between what an account has ordered to buy and to sell.
-const MOST_EXPOSURE: i64 = 1_000_000;
-/// From here on, somebody should look at the account.
-const HIGH_EXPOSURE: i64 = MOST_EXPOSURE / 5 * 4;
+const MAX_QUANTITY: u64 = 10_000;
+/// The maximum net exposure: the difference between an account's buy and sell orders.
+const MAX_EXPOSURE: i64 = 1_000_000;
+/// The exposure at which an account raises an alert.
+const HIGH_EXPOSURE: i64 = MAX_EXPOSURE / 5 * 4;
 
 /// Accepts or refuses each order.
 #[derive(Debug, Default)]
@@ -23,14 +23,14 @@ pub struct Risk {
 impl Risk {
     /// Returns whether the account's exposure has become high, or why the order is refused.
     fn check(&mut self, order: &Order) -> Result<bool, String> {
-        if order.quantity == 0 || order.quantity > MOST_QUANTITY {
-            return Err(format!("the quantity must be from 1 to {MOST_QUANTITY}"));
+        if order.quantity == 0 || order.quantity > MAX_QUANTITY {
+            return Err(format!("the quantity must be from 1 to {MAX_QUANTITY}"));
         }
         let quantity = order.quantity as i64;
         let exposure = self.exposures.entry(order.account).or_default();
         let after = *exposure + if order.side == Side::Buy { quantity } else { -quantity };
-        if after.abs() > MOST_EXPOSURE && after.abs() > exposure.abs() {
-            return Err(format!("the account would have {after}, and {MOST_EXPOSURE} is the most"));
+        if after.abs() > MAX_EXPOSURE && after.abs() > exposure.abs() {
+            return Err(format!("the account would have {after}, and {MAX_EXPOSURE} is the most"));
         }
         let was_high = exposure.abs() > HIGH_EXPOSURE;
         *exposure = after;
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn an_account_with_a_high_exposure_is_reported_once_and_then_refused() {
         let mut risk = Risk::default();
-        let order = Order { quantity: MOST_QUANTITY, ..Order::default() };
+        let order = Order { quantity: MAX_QUANTITY, ..Order::default() };
         let results: Vec<_> = (0..101).map(|_| risk.check(&order)).collect();
         let reports: Vec<_> = (0..101).filter(|at| results[*at] == Ok(true)).collect();
         assert_eq!((reports, results.iter().filter(|result| result.is_err()).count()), (vec![80], 1));

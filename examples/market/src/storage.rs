@@ -12,7 +12,7 @@ use rusqlite::{Connection, params};
 
 use crate::message::{Bar, Market, Trade};
 
-/// Writes in batches: the engine calls `save` regularly, and continues there after a crash.
+/// Writes in batches: the engine calls `save` regularly, and resumes from the last save after a crash.
 pub struct Storage {
     connection: Connection,
     history: PathBuf,
@@ -38,7 +38,7 @@ impl Storage {
         std::fs::create_dir_all(&history)?;
         let connection = Connection::open(directory.join("market.sqlite"))?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
-        // A message that comes again after a crash replaces its row.
+        // A message that is redelivered after a crash replaces its row.
         connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS trades (sequence INTEGER PRIMARY KEY, symbol TEXT, price INTEGER,
                  quantity INTEGER, buyer INTEGER, seller INTEGER, time INTEGER);
@@ -99,7 +99,7 @@ impl Storage {
         let Some((first, _)) = trades.first() else { return Ok(()) };
         let path = self.history.join(format!("trades-{first:012}.ndjson.gz"));
         let unfinished = path.with_extension("unfinished");
-        // Without a buffer, the encoder would begin anew for each piece of a line.
+        // Without a buffer, the encoder would restart for each fragment of a line.
         let mut file = BufWriter::new(GzEncoder::new(File::create(&unfinished)?, Compression::fast()));
         for (_, trade) in trades {
             serde_json::to_writer(&mut file, trade)?;
@@ -125,7 +125,7 @@ impl Agent<Market> for Storage {
     }
 
     fn save(&self) -> Option<Vec<u8>> {
-        // The engine creates the agent anew after a panic, and repeats what wasn't written.
+        // After a panic, the engine restarts the agent and redelivers the unwritten messages.
         self.write().expect("trades can be written");
         Some(Vec::new())
     }

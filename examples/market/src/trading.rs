@@ -10,24 +10,24 @@ use serde::{Deserialize, Serialize};
 use crate::book::Book;
 use crate::message::{Market, Order, Symbol, Twap};
 
-/// The books and positions. Others may look at them.
+/// The books and positions, readable by other threads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
     /// The book of each symbol.
     pub books: BTreeMap<Symbol, Book>,
-    /// What each account owns of each symbol. A negative number is a debt.
+    /// Each account's position in each symbol. A negative position is short.
     pub positions: BTreeMap<Symbol, BTreeMap<u32, i64>>,
     /// The number of trades.
     pub trades: u64,
-    /// The latest orders that trade no more.
+    /// The most recently completed orders.
     done: VecDeque<Order>,
 }
 
-/// How many orders are remembered after their end.
-const REMEMBERED: usize = 10_000;
+/// How many completed orders are remembered.
+const MAX_DONE_ORDERS: usize = 10_000;
 
 impl State {
-    /// Returns an order that waits, or that ended lately.
+    /// Returns a resting or recently completed order.
     #[must_use]
     pub fn order(&self, id: u64) -> Option<&Order> {
         let waiting = self.books.values().find_map(|book| book.find(id));
@@ -44,7 +44,7 @@ impl State {
 /// Matches accepted orders.
 #[derive(Debug, Default)]
 pub struct Trading {
-    /// Shared with those that show it.
+    /// Shared with the code that displays it.
     pub state: Arc<Mutex<State>>,
 }
 
@@ -59,7 +59,7 @@ impl Agent<Market> for Trading {
                     |trade| trades.push(trade),
                     |order| state.done.push_back(order),
                 );
-                let surplus = state.done.len().saturating_sub(REMEMBERED);
+                let surplus = state.done.len().saturating_sub(MAX_DONE_ORDERS);
                 state.done.drain(..surplus);
                 let positions = state.positions.entry(order.symbol).or_default();
                 for trade in trades {

@@ -1,4 +1,4 @@
-//! Faults at random under load, and the comparison afterwards.
+//! Random faults under load, followed by a consistency check.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,7 @@ use crate::servers::{Servers, panics};
 /// machines.
 const RECOVERY: Duration = Duration::from_secs(120);
 
-/// Breaks a cluster as `seed` says, and returns whether it kept its promises.
+/// Injects the faults of `seed` into a cluster, and returns whether its guarantees held.
 pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
     let client = begin(servers, "quorum", "all")?;
     let mut recreated = Recreated::new(servers.access());
@@ -35,7 +35,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     steps.sort_by_key(|(time, ..)| *time);
     let mut problems = Vec::new();
     let mut looked = (Duration::ZERO, 0);
-    // The time that waits for the cluster have added to the plan.
+    // How far waiting for the cluster has delayed the plan.
     let mut delay = Duration::ZERO;
     let (mut begun, mut ended) = (0, 0);
     for (time, begins, planned) in steps {
@@ -86,7 +86,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     compare(servers, &client, load, problems, &format!("seed {seed}, {begun} faults"))
 }
 
-/// Waits until events are acknowledged, and all nodes have those from before the call.
+/// Waits until events are being acknowledged, and all nodes have the events published before this call.
 pub(crate) fn settle(client: &Client, load: &Load) -> io::Result<()> {
     let (before, mut target) = (load.acknowledged(), None);
     wait("the cluster to be whole again", || {
@@ -98,7 +98,7 @@ pub(crate) fn settle(client: &Client, load: &Load) -> io::Result<()> {
     })
 }
 
-/// Ends the load, and compares what clients were told with what the nodes have. Returns whether that holds,
+/// Stops the load, and compares the acks that clients got with the nodes' events. Returns whether they match
 /// and there are no other problems.
 pub(crate) fn compare(
     servers: &Servers,

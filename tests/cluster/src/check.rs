@@ -1,4 +1,4 @@
-//! Compares what clients were told with what the nodes have in the end.
+//! Compares the acks that clients got with the nodes' final events.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// The events of one request, with numbers that follow each other.
+/// The events of one request, with consecutive numbers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     pub(crate) first: Event,
@@ -53,9 +53,9 @@ pub(crate) enum Rule {
     OrderHolds,
     /// All nodes have the same events.
     NodesAgree,
-    /// What a reader saw exists: it came from no leader that had lost its office.
+    /// Every event that a reader saw still exists: none came from a deposed leader.
     NothingTakenBack,
-    /// Clients sent every event, and sequences grow.
+    /// Every event was sent by a client, and sequences increase.
     NothingInvented,
 }
 

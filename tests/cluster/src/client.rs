@@ -23,11 +23,11 @@ pub(crate) enum Answer {
     Acknowledged(u64),
     /// Another node leads.
     Redirected(usize),
-    /// The node can't do it now, and has done nothing.
+    /// The node is temporarily unavailable, and has stored nothing.
     Refused,
     /// There was no answer.
     Unknown,
-    /// An answer that no client should get.
+    /// A response that no client should get.
     Wrong(String),
 }
 
@@ -58,7 +58,7 @@ struct Data {
 }
 
 impl Client {
-    /// Returns a client that waits this long for an answer.
+    /// Returns a client with this timeout.
     pub(crate) fn new(access: &Access, patience: Duration) -> Self {
         let config = Agent::config_builder()
             .http_status_as_error(false)
@@ -119,8 +119,8 @@ impl Client {
         succeeded(request.header("authorization", self.authorization()).call(), Some(404))
     }
 
-    /// Creates the pipeline, on all nodes unless it is local. Returns an error text if a node still can't be
-    /// used.
+    /// Creates the pipeline, on all nodes unless it is local. Returns an error message if a node still can't
+    /// be used.
     pub(crate) fn create(&self, consistency: &str, retention: &str) -> Result<(), String> {
         self.declare(0, consistency, retention)?;
         let nodes = if consistency == "local" { 1 } else { 3 };
@@ -157,8 +157,8 @@ impl Client {
         }
     }
 
-    /// Publishes events, with the same key on all nodes in turn, until one acknowledges them. After each
-    /// failure `gives_up` decides whether to go on; it learns whether the node has answered.
+    /// Publishes events, trying each node in turn with the same idempotency key, until one acknowledges them.
+    /// After each failure, `gives_up` is told whether the node responded, and decides whether to stop.
     pub(crate) fn publish(
         &mut self,
         request: &Request,
@@ -166,7 +166,7 @@ impl Client {
         mut wrong: impl FnMut(String),
     ) -> Option<u64> {
         let (key, body) = (format!("{}-{}", request.first.client, request.first.number), body(request));
-        // A client that follows redirects for ever would go round in circles while nodes disagree.
+        // Limit redirects, which form a cycle while nodes disagree about the leader.
         let mut redirects = 0;
         loop {
             let answer = self.try_publish(self.node, &key, &body);
@@ -248,7 +248,7 @@ impl Client {
     }
 }
 
-/// Returns an error text unless the status is a success, or the one that is `also` right.
+/// Returns an error message unless the status is a success, or the one that is `also` right.
 fn succeeded(response: Result<Response<Body>, ureq::Error>, also: Option<u16>) -> Result<(), String> {
     let mut response = response.map_err(|error| error.to_string())?;
     if response.status().is_success() || Some(response.status().as_u16()) == also {

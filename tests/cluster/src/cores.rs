@@ -1,4 +1,4 @@
-//! Divides the cores between a pipeline and its copies, as separate machines would.
+//! Divides the cores between a pipeline and its replicas, as separate machines would.
 
 use std::{fs, io};
 

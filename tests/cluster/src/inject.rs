@@ -20,7 +20,7 @@ impl Fault {
             Self::Kill(hosts) => servers.kill(*hosts)?,
             Self::Pause(hosts) => servers.signal(*hosts, Signal::SIGSTOP)?,
             Self::PowerOff(hosts) => {
-                // The network first, or the kernel would close the connections for everybody to see.
+                // Cut the network first, or peers would see the kernel close the connections.
                 servers.network().begin(unplugged(*hosts));
                 servers.kill(*hosts)?;
             }
@@ -28,7 +28,7 @@ impl Fault {
             Self::Promote(node) => {
                 let client = Client::new(servers.access(), Duration::from_secs(5));
                 let index = Host::NODES.iter().position(|host| host == node).unwrap_or(0);
-                // It may fail or take its time because of other faults, which don't wait for it.
+                // It runs in the background, because other faults may make it fail or take long.
                 thread::spawn(move || client.promote(index));
             }
             Self::Blackout => servers.back_up(Hosts::new(Host::NATS))?,

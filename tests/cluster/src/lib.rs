@@ -46,7 +46,7 @@ enum Task {
         /// Chooses the faults and their times
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// How long faults begin, in seconds
+        /// For how long to inject faults, in seconds
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
@@ -58,13 +58,13 @@ enum Task {
         /// Let the leader's machine lose its power, with its nats-server
         #[arg(long)]
         machine: bool,
-        /// Lose nothing, and promote another node
+        /// Promote another node instead of injecting a fault
         #[arg(long, conflicts_with = "machine")]
         handover: bool,
     },
     /// Upgrade a cluster of an earlier version one server at a time, under load
     Upgrade {
-        /// The program `disruptor` of that version
+        /// The `disruptor` binary of that version
         #[arg(long)]
         from: PathBuf,
     },
@@ -106,7 +106,7 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
                 _ => Fault::Kill(Hosts::new([Host::NODES[leader]])),
             })
         }
-        // Without a network of its own, whose packets would take processor time.
+        // Skip the simulated network, whose packets would use CPU time.
         Task::Speed(options) => {
             network::enable_loopback()?;
             speed::run(&programs, &options).map(|()| true)

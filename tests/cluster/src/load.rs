@@ -17,11 +17,11 @@ const SINGLE: u16 = 6;
 const BATCHES: u16 = 2;
 const BATCH: u32 = 200;
 
-/// How long clients wait for an answer. With the pauses below, less than the 100,000 events for which keys
-/// are remembered are published in any minute.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The clients' timeout. With the pauses below, fewer events are published in any minute than the 100,000 for
+/// which keys are remembered.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After this time without an acknowledged request, the log has the state of all nodes.
+/// After this long without an ack, the state of all nodes is logged.
 const STANDSTILL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl Load {
 
 fn publish(access: &Access, shared: &Shared, client: u16, seed: u64) -> Vec<Request> {
     let mut random = fastrand::Rng::with_seed(seed ^ u64::from(client) << 32);
-    let mut connection = Client::new(access, PATIENCE);
+    let mut connection = Client::new(access, REQUEST_TIMEOUT);
     let (largest, pause) = if client < SINGLE { (1, 20) } else { (BATCH, 250) };
     let mut requests = Vec::new();
     let mut number = 0;
@@ -110,19 +110,18 @@ fn publish(access: &Access, shared: &Shared, client: u16, seed: u64) -> Vec<Requ
 }
 
 fn follow(access: &Access, shared: &Shared, node: usize) -> Events {
-    let connection = Client::new(access, PATIENCE);
+    let connection = Client::new(access, REQUEST_TIMEOUT);
     let mut events = Events::new();
     while !shared.stops.load(Ordering::Relaxed) {
         let from = events.last().map_or(0, |(sequence, _)| sequence + 1);
-        // A reader goes on where it was, whatever ended its connection.
+        // A reader continues where it was, whatever ended its connection.
         let _ = connection.read(node, from, true, &mut events);
         thread::sleep(Duration::from_millis(50));
     }
     events
 }
 
-/// Writes a line whenever another node leads, and what the nodes say when nothing works for a while, and when
-/// it does again.
+/// Logs each change of leader, and the nodes' status when the cluster stalls and when it recovers.
 fn report_leaders(access: &Access, shared: &Shared, start: Instant) {
     let connection = Client::new(access, Duration::from_millis(300));
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());

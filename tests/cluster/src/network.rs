@@ -1,8 +1,8 @@
 //! A network of hosts on this machine. Each host has a network namespace of its own with one interface, and
 //! all packets between hosts pass through this process, which can drop and delay them.
 //!
-//! Nothing leads out of this network, and nothing of it stays: the kernel removes a namespace with its last
-//! process, and an interface with its file descriptor.
+//! The network is isolated, and leaves nothing behind: the kernel removes a namespace with its last process,
+//! and an interface with its file descriptor.
 
 use std::collections::BinaryHeap;
 use std::fmt;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, unshare};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-/// The largest packet. Larger ones than those of Ethernet take less processor time.
+/// The MTU. Jumbo frames use less CPU time.
 const MTU: u16 = 9_000;
 
 /// A host of the cluster, or the one of its clients.
@@ -189,13 +189,13 @@ fn host_thread<T: Send>(begin: impl FnOnce() -> io::Result<T> + Send) -> io::Res
     Ok((jobs, begun))
 }
 
-/// Makes 127.0.0.1 work in the present namespace.
+/// Makes 127.0.0.1 work in the current namespace.
 pub(crate) fn enable_loopback() -> io::Result<()> {
     let status = Command::new("ip").args(["link", "set", "lo", "up"]).status()?;
     if status.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
 }
 
-/// Connects the present namespace with the network.
+/// Connects the current namespace with the network.
 fn attach(host: Host) -> io::Result<SyncDevice> {
     enable_loopback()?;
     DeviceBuilder::new().name("cluster").ipv4(host.address(), 24, None).mtu(MTU).build_sync()
@@ -209,7 +209,7 @@ struct Switch {
 }
 
 impl Switch {
-    /// Passes on what a host sends, for ever.
+    /// Passes on what a host sends, forever.
     fn forward(&self, from: Host, mut random: fastrand::Rng) {
         let mut packet = [0; MTU as usize];
         let mut sent = 0;
@@ -269,7 +269,7 @@ impl Switch {
     }
 }
 
-/// A packet on its way. The greatest is the one that is due first.
+/// A packet in flight. The one that is due first compares greatest.
 struct Delayed {
     due: Instant,
     order: u64,

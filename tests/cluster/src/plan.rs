@@ -12,14 +12,15 @@ pub(crate) enum Fault {
     Kill(Hosts),
     /// SIGSTOP, and SIGCONT at the end.
     Pause(Hosts),
-    /// A machine loses its power: its programs end, and nobody gets as much as a closed connection from it.
+    /// A machine loses power: its processes die, and peers don't even see their connections close.
     PowerOff(Hosts),
     Network(Condition),
     /// Not a fault: an operator makes this node the leader.
     Promote(Host),
-    /// At the end, all machines lose their power, and their nats-servers what they wrote since the beginning.
+    /// At the end, all machines lose power, and their nats-servers lose everything written since the fault
+    /// began.
     Blackout,
-    /// The same for one machine, while another one stalls. The third one's nats-server was down all along.
+    /// A blackout of one machine, while another stalls. The third machine's nats-server was down all along.
     Rollback {
         forgets: usize,
         stalls: usize,
@@ -38,8 +39,8 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Whether the cluster is whole before and after this fault. Two of them at once could destroy a majority
-    /// of the replicas.
+    /// Whether the cluster must be healthy before and after this fault. Two such faults at once could destroy
+    /// a majority of the replicas.
     pub(crate) fn is_alone(&self) -> bool {
         !matches!(
             self,
@@ -155,7 +156,7 @@ fn fault_alone(kind: usize, random: &mut fastrand::Rng) -> Fault {
 fn fault(random: &mut fastrand::Rng) -> Fault {
     let index = random.usize(..3);
     let machine = Hosts::new([Host::NODES[index], Host::NATS[index]]);
-    // Nodes twice as often as nats-servers: they are what is tested.
+    // Pick nodes twice as often as nats-servers, because the nodes are under test.
     let hosts = match random.u32(..5) {
         0 | 1 => Hosts::new([Host::NODES[index]]),
         2 => Hosts::new([Host::NATS[index]]),

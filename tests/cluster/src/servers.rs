@@ -27,7 +27,7 @@ pub(crate) struct Programs {
     /// Where to put logs and data
     #[arg(long, global = true, default_value = "target/cluster")]
     pub(crate) directory: PathBuf,
-    /// What JetStream keeps of the pipeline. With little, nodes that were away need snapshots
+    /// How much of the pipeline JetStream retains. With a small value, nodes that were down need snapshots
     #[arg(long, global = true, default_value = "1 GiB")]
     keep: String,
     /// Whether nats-server syncs each message.
@@ -202,7 +202,7 @@ impl Servers {
 
     /// Ends the programs of these hosts at once, as a crash does.
     pub(crate) fn kill(&mut self, hosts: Hosts) -> io::Result<()> {
-        // All signals first, so that none sees the end of another.
+        // Send all signals first, so that no process sees another one exit.
         self.signal(hosts, Signal::SIGKILL)?;
         for (_, mut child) in self.running.extract_if(.., |(host, _)| hosts.contains(*host)) {
             child.wait()?;
@@ -230,7 +230,7 @@ impl Servers {
         self.running.iter().map(|(host, child)| (*host, Pid::from_raw(child.id().cast_signed())))
     }
 
-    /// Returns the processor time that each server has taken so far.
+    /// Returns the CPU time that each server has taken so far.
     pub(crate) fn processor_times(&self) -> io::Result<Vec<(Host, Duration)>> {
         self.processes()
             .map(|(host, process)| Ok((host, clock_getcpuclockid(process)?.now()?.into())))

@@ -19,7 +19,7 @@ pub(crate) struct Options {
     /// that sync each message, which is what that version needs to survive a power failure.
     #[arg(required = true, value_parser = ["local", "async", "quorum", "earlier", "earlier-synced"])]
     consistency: Vec<String>,
-    /// The program `disruptor` of an earlier version
+    /// The `disruptor` binary of an earlier version
     #[arg(long)]
     earlier: Option<PathBuf>,
     /// The events in a request
@@ -43,7 +43,7 @@ pub(crate) struct Options {
     /// How many standbys run. `quorum` needs at least one
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(..=2))]
     standbys: u8,
-    /// Give half of the cores to the leader's pipeline and the clients, and the others to all that copies
+    /// Give half of the cores to the leader's pipeline and the clients, and the other half to replication
     #[arg(long)]
     apart: bool,
     /// A directory on another disk, for the data of all servers but the leader
@@ -108,8 +108,8 @@ fn turn(programs: &Programs, options: &Options, consistency: &str) -> io::Result
     Ok(rate)
 }
 
-/// Returns how many million events are acknowledged in a second. Prints what each costs, and how far the
-/// copies are behind at the end.
+/// Returns the rate in million acknowledged events per second. Prints the cost per event, and the replicas'
+/// final lag.
 fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &str) -> io::Result<f64> {
     let (warm_up, length) = (Duration::from_secs(options.warm_up), Duration::from_secs(options.seconds));
     let (body, end) = (batch(options.batch), Instant::now() + warm_up + length);
@@ -147,7 +147,7 @@ fn measure(servers: &Servers, client: &Client, options: &Options, consistency: &
     })
 }
 
-/// Returns a request with different orders, which compress as such data does.
+/// Returns a request with varied orders, which compress like real data.
 fn batch(events: usize) -> String {
     let mut random = fastrand::Rng::with_seed(1);
     let mut event = || {

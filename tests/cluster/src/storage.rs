@@ -1,4 +1,4 @@
-//! Faults of the servers' disks: they fill up, forget, and are restored or cloned.
+//! Disk faults: disks fill up, lose writes, and are restored or cloned.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -13,7 +13,7 @@ use crate::servers::Servers;
 /// The size of a node's disk while it isn't full. Only what is written takes memory.
 const DISK_BYTES: u64 = 4 << 30;
 
-/// What is added to a disk's used bytes before it is filled, as the node goes on writing meanwhile.
+/// Headroom added to a disk's used bytes before it is filled, because the node keeps writing meanwhile.
 const MARGIN_BYTES: u64 = 32 << 20;
 
 fn run(command: &mut Command) -> io::Result<String> {

@@ -13,7 +13,7 @@ use crate::servers::Servers;
 /// How long each mix of versions runs with each leader.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Replaces the program of each node by `new`, and returns whether the cluster kept its promises.
+/// Upgrades each node to the binary `new`, and returns whether the cluster's guarantees held.
 pub(crate) fn run(servers: &mut Servers, new: &Path) -> io::Result<bool> {
     let client = begin(servers, "quorum", "all")?;
     let load = Load::start(servers.access(), 0, Instant::now());

@@ -27,8 +27,8 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         let is_open = Arc::new(OnceLock::new());
         let has_opened = Arc::clone(&is_open);
         log_by(move |line| {
-            // A report comes when the ring is full, and each one that is dropped doubles the time to the
-            // next. So reports wait for room once the stage runs.
+            // Reports are emitted when the ring is full, and each dropped report doubles the time until the
+            // next. So once the stage runs, reports wait for room.
             if has_opened.get().is_some() && line.contains("dropped=") {
                 _ = producer.publish(|event| line.clone_into(event));
             } else {

@@ -82,7 +82,7 @@ impl<const STAGES: usize> Witness<STAGES> {
         })
     }
 
-    /// Checks one event and the marks that the earlier stages have left in it.
+    /// Checks one event and the marks that the upstream stages have left in it.
     // Compiled once, not once for each of hundreds of stages.
     #[inline(never)]
     fn check_event<const UPSTREAMS: usize>(

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// The slowest speed of the clock of a wait, so that a test that hangs on a busy machine still ends.
+/// The minimum speed of a wait's clock, so that a hung test still times out on a busy machine.
 const MIN_SPEED: f64 = 0.05;
 
 /// Sums over all living threads.
@@ -12,11 +12,11 @@ const MIN_SPEED: f64 = 0.05;
 pub(crate) struct Activity {
     /// The time on a processor.
     ran: Duration,
-    /// The time in the queue for a processor.
+    /// The time spent in the run queue.
     queued: Duration,
     /// Whether a thread waits for a disk.
     waits_for_disk: bool,
-    /// Whether the system doesn't provide these figures.
+    /// Whether the OS doesn't provide these figures.
     unknown: bool,
 }
 
@@ -28,8 +28,7 @@ impl Activity {
         sum
     }
 
-    /// Adds the threads of a process and of its children. Returns false if the system has no figures for
-    /// them.
+    /// Adds the threads of a process and of its children. Returns false if the OS has no figures for them.
     fn add_process(&mut self, process: &Path) -> bool {
         let Ok(threads) = fs::read_dir(process.join("task")) else { return false };
         let mut known = false;
@@ -42,7 +41,7 @@ impl Activity {
                 self.queued += Duration::from_nanos(queued);
                 known = true;
             }
-            // The state follows the name, which is in parentheses and may contain some itself.
+            // The state follows the name, which is in parentheses and may itself contain parentheses.
             self.waits_for_disk |= read("stat").rsplit(')').next().is_some_and(|rest| rest.starts_with(" D"));
             for child in read("children").split_whitespace() {
                 self.add_process(&Path::new("/proc").join(child));

@@ -1,4 +1,4 @@
-//! Waits for tests, which give up only when nothing makes progress any more, however busy the machine is.
+//! Timeouts for tests that expire only when nothing makes progress, however busy the machine is.
 //!
 //! A wait has a limit of one minute, but counts only the time in which the test could make progress. While
 //! its threads, or those of the processes that it started, queue for a processor or wait for a disk, the
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use activity::Activity;
 
-/// A limit for calls that need one and must not reach it. [`within`] ends the test long before.
+/// A timeout for calls that need one and must not reach it. [`within`] fails the test long before.
 pub const LONG: Duration = Duration::from_secs(3_600);
 
 /// How long a test may take without progress.
@@ -81,8 +81,8 @@ impl Patience {
 /// Runs a scenario on a thread of its own and returns its result.
 ///
 /// # Panics
-/// If the scenario panics or hangs. The thread of a scenario that hangs is left alone, and the other tests go
-/// on.
+/// If the scenario panics or hangs. The thread of a scenario that hangs is left alone, and the other tests
+/// continue.
 #[track_caller]
 pub fn within<T: Send + 'static>(what: &str, scenario: impl FnOnce() -> T + Send + 'static) -> T {
     let (done, finished) = mpsc::channel();

@@ -1,4 +1,4 @@
-//! The clock. `quanta` reads the processor's cycle counter if that is reliable.
+//! The clock. `quanta` reads the CPU's cycle counter if that is reliable.
 
 use quanta::Clock;
 

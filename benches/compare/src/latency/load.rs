@@ -14,7 +14,7 @@ use super::{Latencies, clock};
 /// a second isn't counted.
 ///
 /// # Errors
-/// Returns a text if the contender changes the order of the events.
+/// Returns an error message if the contender changes the order of the events.
 pub(super) fn measured(link: &impl Link, rate: i64, seconds: i64) -> Result<Latencies, String> {
     let warm_up = rate / 10 + 1;
     let all = warm_up + rate * seconds;

@@ -2,10 +2,11 @@
 //! second stage sends it back through another ring. The first stage records how long that took, yields for a
 //! microsecond, and sends the next number.
 //!
-//! Each number is sent up to 255 ns late. A waiting thread polls in a loop. If numbers always came at the
-//! same point of that loop, the benchmark would measure this point, and differ by a third from day to day.
+//! Each number is sent with a jitter of up to 255 ns. A waiting thread polls in a loop. If numbers always
+//! arrived at the same point of that loop, the benchmark would measure only that point, and vary by a third
+//! from day to day.
 //!
-//! The pause is the expected interval between two questions. A longer round trip delays later questions, and
+//! The pause is the expected interval between two pings. A longer round trip delays later pings, and
 //! HdrHistogram's correction adds their latencies.
 
 use std::hint;
@@ -17,21 +18,19 @@ use quanta::Clock;
 use super::links::{Link, Send};
 use super::{Latencies, clock};
 
-/// The pause between an answer and the next question, in nanoseconds.
+/// The pause between a reply and the next ping, in nanoseconds.
 const PAUSE: i64 = 1_000;
 
-/// Returns a delay of up to 255 ns. It differs from question to question, but is the same for every
-/// contender. It has the upper bits of a multiple of 2⁶⁴ divided by the golden ratio (Knuth, The Art of
-/// Computer Programming, 6.4).
+/// Returns a jitter of up to 255 ns, which varies between pings but is the same for every contender. It uses
+/// Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4).
 fn delay(question: i64) -> i64 {
     (question as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_shr(56) as i64
 }
 
-/// Returns the latencies of `events` round trips in nanoseconds. A tenth as many come first and aren't
-/// counted.
+/// Returns the latencies of `events` round trips in nanoseconds, after a warm-up with a tenth as many.
 ///
 /// # Errors
-/// Returns a text if the contender answers with a wrong number.
+/// Returns an error message if the contender answers with a wrong number.
 pub(super) fn measured(link: &impl Link, events: i64) -> Result<Latencies, String> {
     let warm_up = events / 10 + 1;
     let all = warm_up + events;
@@ -68,8 +67,8 @@ pub(super) fn measured(link: &impl Link, events: i64) -> Result<Latencies, Strin
     let (mut first, there) = link.start(all, answer);
     first(0);
     hand_over.send(first).expect("the receiver still waits");
-    // The order matters: first the way there, then the stage at its end, which owns the way back, and then
-    // the stage at the end of that.
+    // The shutdown order matters: first the outbound ring, then its stage, which owns the return ring, and
+    // then the return ring's stage.
     let (latencies, ask) = result.recv().map_err(|_| "the last answer never came".to_owned())??;
     drop(ask);
     there();

@@ -18,8 +18,8 @@ pub(super) fn pipeline<P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = &slots;
     let [published, first, second, third] = [(); 4].map(|()| Cursor::default());
     let (begun, (sum, ended)) = thread::scope(|scope| {
-        // SAFETY: each stage writes its own field, and later stages read that field only after the stage has
-        // passed.
+        // SAFETY: each stage writes its own field, and downstream stages read that field only after the stage
+        // has passed.
         scope.spawn(|| unsafe {
             slots.fold::<PART, 1, _, P>([&published], &first, events, pause, (), |(), event| {
                 (*event).sum = add((*event).one, (*event).two);

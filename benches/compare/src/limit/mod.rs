@@ -24,8 +24,8 @@ use crate::work::BATCH;
 /// The stage handles everything that is there before it moves its cursor.
 const WHOLE: i64 = i64::MAX;
 
-/// The stage moves its cursor after this many events, which fit into a core's first cache. Among 256, 1,024,
-/// 4,096 and everything, this value was one of the fastest in each shape.
+/// The stage advances its cursor after this many events, which fit in the L1 cache. Among 256, 1,024, 4,096
+/// and unlimited, this was one of the fastest in every shape.
 const PART: i64 = 1024;
 
 /// Runs a shape.

@@ -15,9 +15,9 @@ use crate::{Outcome, checked};
 
 const N: i64 = LARGE as i64;
 
-/// The stage moves its cursor after at most this many events, so that producers can continue meanwhile.
-/// This was faster than the whole ring.
-const MOST: usize = 4096;
+/// The stage advances its cursor after at most this many events, so that producers can continue meanwhile.
+/// This was faster than batches of the whole ring.
+const MAX_BATCH: usize = 4096;
 
 /// Returns the stamp that marks the slot of a published event. Stamps have their own array: inside the slots
 /// they made the ring twice as large, and slower.
@@ -40,7 +40,7 @@ pub(super) fn sequencer<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Ou
             let mut next = 0;
             while next < events {
                 let index = next as usize & (LARGE - 1);
-                let most = (LARGE - index).min(MOST);
+                let most = (LARGE - index).min(MAX_BATCH);
                 let published = |stamp: &&AtomicU32| stamp.load(Ordering::Relaxed) == round(next);
                 let count = stamps[index..index + most].iter().take_while(published).count();
                 if count == 0 {

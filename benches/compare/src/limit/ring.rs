@@ -42,7 +42,7 @@ pub(crate) struct Slots<E, const N: usize>(Box<[UnsafeCell<E>]>);
 unsafe impl<E: Send + Sync, const N: usize> Sync for Slots<E, N> {}
 
 impl<E: Copy, const N: usize> Slots<E, N> {
-    /// Creates slots and writes all of them, so that the system provides their memory now.
+    /// Creates the slots and writes to all of them, so that the OS maps their pages now.
     pub(crate) fn new(event: E) -> Self {
         const { assert!(N.is_power_of_two()) }
         Self((0..N).map(|_| UnsafeCell::new(black_box(event))).collect())
@@ -94,7 +94,7 @@ impl<E: Copy, const N: usize> Slots<E, N> {
             }
             next += whole * BATCH;
             if whole == 0 {
-                // This batch goes around the end of the ring, or is the rest.
+                // This batch wraps around the end of the ring, or is the final partial batch.
                 let end = (next + BATCH).min(events);
                 (next..end).for_each(|sequence| write(self.at(sequence), sequence));
                 next = end;
@@ -152,13 +152,13 @@ impl<E: Copy, const N: usize> Slots<E, N> {
     }
 
     /// Folds `0..events`. It reads an event once all `upstream` cursors have passed it, and moves its own
-    /// cursor at least every `MOST` events. Returns the result, and the time at which it was complete.
+    /// cursor at least every `MAX_BATCH` events. Returns the result, and the time at which it was complete.
     ///
     /// # Safety
     /// `fold` writes only this stage's part of the slot, and reads only what the upstream stages have
     /// written.
     #[inline(always)]
-    pub(crate) unsafe fn fold<const MOST: i64, const K: usize, T, P: Pause>(
+    pub(crate) unsafe fn fold<const MAX_BATCH: i64, const K: usize, T, P: Pause>(
         &self,
         upstream: [&Cursor; K],
         cursor: &Cursor,
@@ -181,7 +181,7 @@ impl<E: Copy, const N: usize> Slots<E, N> {
                 }
             }
             let index = next as usize & (N - 1);
-            let count = ((known - next).min(MOST) as usize).min(N - index);
+            let count = ((known - next).min(MAX_BATCH) as usize).min(N - index);
             let first = self.at(next);
             for offset in 0..count {
                 // SAFETY: the index stays below the end of the ring.

@@ -1,4 +1,4 @@
-//! Several producers, each with its own ring, and one thread that reads all rings in turns.
+//! Several producers, each with its own ring, and one thread that reads all rings in turn.
 
 use std::thread;
 use std::time::Instant;

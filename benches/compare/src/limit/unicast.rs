@@ -13,9 +13,9 @@ use crate::work::Value;
 use crate::{Outcome, checked};
 
 /// One stage folds the events of one producer, which publishes `BATCH` at a time. With `CALLS`, the producer
-/// looks for room before each publication, as a producer does that is called for each one. Otherwise it looks
-/// once, and then fills all free slots.
-fn run<E, const N: usize, const BATCH: i64, const CALLS: bool, const MOST: i64, P: Pause>(
+/// checks for room before each publication, as a library call must. Otherwise it checks once, and then fills
+/// all free slots.
+fn run<E, const N: usize, const BATCH: i64, const CALLS: bool, const MAX_BATCH: i64, P: Pause>(
     slots: &Slots<E, N>,
     events: i64,
     (pause, cores): (P, Option<Cores>),
@@ -32,7 +32,7 @@ where
             cores.inspect(|cores| cores.pin_stage());
             // SAFETY: this stage only reads published events, and the producer waits for it.
             unsafe {
-                slots.fold::<MOST, 1, _, P>([&published], &folded, events, pause, 0, |sum, event| {
+                slots.fold::<MAX_BATCH, 1, _, P>([&published], &folded, events, pause, 0, |sum, event| {
                     fold(sum, &*event)
                 })
             }
@@ -85,17 +85,17 @@ pub(super) fn unicast<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outc
     added::<BATCH, P>(events, pause, None)
 }
 
-/// Does the same with one call for each event.
+/// Like `unicast`, with one call for each event.
 pub(super) fn by_calls<P: Pause>(events: i64, pause: P) -> Outcome {
     added_by::<1, true, P>(events, pause, None)
 }
 
-/// Does the same with both threads pinned.
+/// Like `unicast`, with both threads pinned.
 pub(super) fn pinned<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
     apart(|cores| added::<BATCH, P>(events, pause, Some(cores)))
 }
 
-/// Chooses the faster way: batches look for room each time, and single events look once for many.
+/// Chooses the faster variant: batches check for room each time, and single events check once for many.
 fn added<const BATCH: i64, P: Pause>(events: i64, pause: P, cores: Option<Cores>) -> Outcome {
     if BATCH == 1 {
         added_by::<BATCH, false, P>(events, pause, cores)
@@ -115,7 +115,7 @@ fn added_by<const BATCH: i64, const CALLS: bool, P: Pause>(
     run::<_, LARGE, BATCH, CALLS, PART, P>(&slots, events, (pause, cores), write, add, sum_below(events))
 }
 
-/// Does the same with events that have no content.
+/// Like `unicast`, with empty events.
 pub(super) fn raw<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, LARGE>::new(());
     run::<_, LARGE, BATCH, false, WHOLE, P>(
@@ -128,7 +128,7 @@ pub(super) fn raw<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome 
     )
 }
 
-/// Does the same with long events. The stage frees each slot as soon as it has handled the event.
+/// Like `unicast`, with large events. The stage frees each slot as soon as it has handled the event.
 pub(super) fn long_array<P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, FEW>::new([0; LONGS]);
     run::<_, FEW, 1, false, 1, P>(&slots, events, (pause, None), fill, add_all, long_sum(events))

@@ -1,4 +1,4 @@
-//! Several producers whose events need no common order. Each has its own pipeline with a poller, and one
+//! Several producers whose events need no total order. Each has its own pipeline with a poller, and one
 //! thread drives all pollers.
 
 use std::ops::Range;

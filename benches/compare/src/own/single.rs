@@ -93,8 +93,8 @@ pub(super) fn translator<W: Wait + Clone>(events: i64, wait: W) -> Outcome {
     }))
 }
 
-/// The events have no content, so the stage only counts them. LMAX's test measures its sequencer without a
-/// ring, and this project has no such part.
+/// The events are empty, so the stage only counts them. LMAX's test measures its sequencer without a ring,
+/// which has no equivalent here.
 pub(super) fn raw<const BATCH: i64, W: Wait + Clone>(events: i64, wait: W) -> Outcome {
     let (total, mut ended) = (AtomicI64::new(0), None);
     let mut count = Own::new(&total);

@@ -40,7 +40,7 @@ fn send_share<Q: Queue, const BATCH: i64>(sender: &mut Q::Sender<i64>, pause: im
     (whole..share.end).for_each(|value| send::<Q, _>(sender, pause, value));
 }
 
-/// Receives `events` values from all queues, in turns.
+/// Receives `events` values from all queues, in turn.
 #[inline(always)]
 fn receive<Q: Queue, T: Copy + Send + 'static>(
     receivers: &mut [Q::Receiver<T>],
@@ -88,7 +88,7 @@ pub(super) fn unicast<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause: 
     added::<Q, BATCH, P>(events, pause, None)
 }
 
-/// Does the same with both threads pinned.
+/// Like `unicast`, with both threads pinned.
 pub(super) fn pinned<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
     apart(|cores| added::<Q, BATCH, P>(events, pause, Some(cores)))
 }

@@ -48,7 +48,7 @@ async fn read(State(log): State<Arc<Log>>, Query(query): Query<Vec<(String, Stri
     Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(body).map(|chunk| chunk))
 }
 
-/// Writes all lines that have come meanwhile, syncs once, and answers.
+/// Writes all pending lines, syncs once, and responds.
 fn write(log: &Log, requests: &mpsc::Receiver<(Bytes, oneshot::Sender<u64>)>) {
     let (mut batch, mut waiting, mut events) = (Vec::new(), Vec::new(), 0);
     while let Ok(first) = requests.recv() {

@@ -69,7 +69,7 @@ fn is_met(ratio: Ratio, wanted: f64) -> bool {
     ratio.best >= wanted && ratio.median >= wanted / 2.0
 }
 
-/// The aims that are met only because disruptor-rs yields: its users may choose to spin.
+/// The targets that are met only because disruptor-rs yields here; its users may choose to spin.
 fn missed_by_spinning(section: &Section) -> String {
     let missed = THROUGHPUT.iter().filter_map(|aim| {
         let own = readings(section, aim.shape, 0, OWN);
@@ -92,7 +92,8 @@ fn verdict(met: bool) -> &'static str {
     if met { MET } else { "**missed**" }
 }
 
-/// Lower is better, so the lowest round counts. Most of a latency is the wait, so both sides yield here, too.
+/// Lower is better, so the lowest round counts. The wait strategy dominates latency, so both sides yield
+/// here, too.
 fn ping_pong(series: &[LatencySeries], peer: &str, pick: fn(&Latency) -> f64, wanted: f64) -> String {
     let of = |contender: &str| {
         let found = series.iter().find(|series| series.rate.is_none() && series.contender == contender);

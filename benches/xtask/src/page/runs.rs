@@ -4,7 +4,7 @@ use super::{head, row};
 use crate::figures::{Conditions, Figures, Machine, Section};
 use crate::text::{number, thousands};
 
-/// The share of a core from which on other work is said to disturb a run.
+/// The share of a core above which other load counts as disturbing a run.
 const BUSY: f64 = 0.05;
 
 type Fact = fn(&Machine) -> String;
@@ -42,7 +42,7 @@ impl<'a> Runs<'a> {
 
     /// The letter of the run that these conditions belong to.
     pub(super) fn letter(&self, conditions: &Conditions) -> String {
-        // Two runs may have equal conditions, so the address decides.
+        // Two runs may have equal conditions, so compare by address.
         let place = self.0.iter().position(|run| std::ptr::eq(run.conditions, conditions));
         letter(place.expect("all conditions of the figures are listed"))
     }

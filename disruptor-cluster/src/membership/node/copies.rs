@@ -14,16 +14,17 @@ use crate::membership::packet::{Head, Kind, OVERHEAD};
 use crate::membership::services::{Ask, Copied};
 use crate::membership::traffic::Refused;
 
-/// How many parts a node asks for in a gossip interval. This bounds the packets when many nodes change.
-const PARTS: usize = 64;
+/// How many parts a node requests per gossip interval. This bounds the traffic when many nodes change.
+const MAX_PARTS_PER_ROUND: usize = 64;
 
-/// How often a node asks without an answer. The next news of the other node begins anew.
-const TRIES: u8 = 10;
+/// How many unanswered requests a node sends before it gives up. The other node's next update resets the
+/// count.
+const MAX_ATTEMPTS: u8 = 10;
 
-/// The kind of broadcast that tells the last change of a node's services.
+/// The type of broadcast that announces the latest change number of a node's services.
 const CHANGED: u8 = 1;
 
-/// The last change of each node's services, as gossip tells it.
+/// The latest change number of each node's services, according to gossip.
 #[derive(Default)]
 struct Latest {
     changes: HashMap<u64, u64>,
@@ -31,8 +32,8 @@ struct Latest {
     grown: Vec<u64>,
 }
 
-/// Spreads the numbers of changes with gossip. Clones share their numbers, because the library for SWIM keeps
-/// its handler to itself.
+/// Spreads change numbers by gossip. Clones share their state, because the SWIM library takes ownership of
+/// its handler.
 #[derive(Clone)]
 pub(super) struct News(Arc<Mutex<Latest>>);
 
@@ -73,7 +74,7 @@ impl BroadcastHandler<Identity> for News {
 }
 
 impl Latest {
-    /// Returns whether the number is news about a known node.
+    /// Records a change number. Returns whether the node is known and the number is new.
     fn grow(&mut self, session: u64, last: u64) -> bool {
         let Some(known) = self.changes.get_mut(&session).filter(|known| **known < last) else { return false };
         *known = last;
@@ -82,7 +83,7 @@ impl Latest {
     }
 }
 
-/// An open question to a node.
+/// A pending request to a node.
 struct Open {
     next: Duration,
     tries: u8,
@@ -95,7 +96,7 @@ pub(in crate::membership) struct Copies {
     open: BTreeMap<u64, Open>,
     /// How many parts the node may still ask for in this gossip interval.
     left: usize,
-    /// The last change of this node that it has spread.
+    /// The latest change number that this node has announced.
     spread: u64,
     /// How often a copy has changed.
     revision: u64,
@@ -104,7 +105,7 @@ pub(in crate::membership) struct Copies {
 impl Copies {
     pub(super) fn new(news: News) -> Self {
         let (copies, open) = (HashMap::new(), BTreeMap::new());
-        Self { news, copies, open, left: PARTS, spread: 1, revision: 0 }
+        Self { news, copies, open, left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
     }
 
     pub(in crate::membership) fn get(&self, session: u64) -> Option<&Copied> {
@@ -115,19 +116,19 @@ impl Copies {
         self.revision
     }
 
-    /// Begins to copy the services of a node that is new, or back.
+    /// Starts copying the services of a node that has joined or rejoined.
     pub(super) fn begin(&mut self, session: u64) {
         self.copies.entry(session).or_default();
         self.news.with(|latest| *latest.changes.entry(session).or_insert(0));
         self.hear(session, 1);
     }
 
-    /// Notes the last change that a node tells.
+    /// Records the latest change number that a node reports.
     pub(super) fn hear(&mut self, session: u64, last: u64) {
         self.news.with(|latest| latest.grow(session, last));
     }
 
-    /// Goes on under another session of this node.
+    /// Switches to this node's new session.
     pub(super) fn change_own(&mut self, session: u64) {
         self.news.with(|latest| latest.changes.insert(session, 0));
         self.spread = 0;
@@ -139,7 +140,7 @@ impl Copies {
         self.news.with(|latest| latest.changes.retain(|session, _| known.contains(session)));
     }
 
-    /// Takes over a copy that is up to date, for tests that begin with a complete cluster.
+    /// Installs an up-to-date copy, for tests that start with a complete cluster.
     #[cfg(test)]
     pub(super) fn preset(&mut self, session: u64, copy: Copied) {
         self.news.with(|latest| latest.changes.insert(session, 1));
@@ -148,7 +149,7 @@ impl Copies {
 }
 
 impl Node {
-    /// Spreads the last change of this node, and asks for those of others.
+    /// Announces this node's latest change, and requests the changes of other nodes.
     pub(super) fn copy_round(&mut self) {
         let last = self.services.last();
         if self.copies.spread < last {
@@ -164,13 +165,13 @@ impl Node {
                 self.copies.open.entry(session).or_insert(Open { next: self.now, tries: 0 }).tries = 0;
             }
         }
-        self.copies.left = PARTS;
+        self.copies.left = MAX_PARTS_PER_ROUND;
         let due = self.copies.open.iter().filter(|(_, open)| open.next <= self.now);
-        let due: Vec<u64> = due.map(|(session, _)| *session).take(PARTS).collect();
+        let due: Vec<u64> = due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect();
         for session in due {
             let member = self.swim.iter_members().find(|member| member.id().session == session);
             match member.map(|member| member.id().address) {
-                Some(address) if self.copies.open[&session].tries < TRIES => {
+                Some(address) if self.copies.open[&session].tries < MAX_ATTEMPTS => {
                     self.ask_services(session, address);
                 }
                 // It is down or silent.
@@ -189,7 +190,7 @@ impl Node {
             return;
         }
         self.copies.left -= 1;
-        open.next = self.now + self.settings.answer_time();
+        open.next = self.now + self.settings.response_timeout();
         open.tries += 1;
         let ask = copy.ask().write();
         self.send(Kind::AskServices, session, address, &ask);

@@ -1,8 +1,9 @@
 //! How a node finds the others, and keeps its list of them complete.
 //!
-//! 1. It greets an address. The node there tells who it is, and which node has the same name.
-//! 2. If that one has another address, the node greets it, too. An answer means that the name is taken.
-//!    Silence means that it was this node before a restart.
+//! 1. It sends a hello to an address. The node there responds with its identity, and with any known node that
+//!    has the joiner's name.
+//! 2. If that namesake has another address, the joiner greets it, too. A response means that the name is
+//!    taken. Silence means that the namesake was the joiner itself, before a restart.
 //! 3. It announces itself, and copies the list of nodes.
 
 use std::collections::HashSet;
@@ -20,24 +21,23 @@ use crate::membership::packet::{Greeting, Head, Kind, OVERHEAD};
 use crate::membership::traffic::Refused;
 use crate::membership::{Error, Settings};
 
-/// How many probe intervals pass until the node greets another one that is down, to join clusters that were
-/// parted.
-pub(super) const HEAL: u32 = 10;
+/// The probe intervals between greetings to a node that is down, which heal a partitioned cluster.
+pub(super) const HEAL_INTERVALS: u32 = 10;
 
-/// How many probe intervals pass until the node copies the list of another one, in case it missed news.
-pub(super) const SYNC: u32 = 60;
+/// The probe intervals between full copies of another node's list, in case updates were missed.
+pub(super) const SYNC_INTERVALS: u32 = 60;
 
-/// How often the node greets one that has its name.
-const CHECKS: u8 = 3;
+/// How many times the node greets a namesake.
+const NAME_CHECKS: u8 = 3;
 
-/// A way into the cluster that the node has begun.
+/// An attempt to join the cluster.
 pub(super) struct Attempt {
     address: SocketAddr,
     step: Step,
-    /// When the node sends its question again.
+    /// When the node resends its request.
     next: Duration,
     began: Duration,
-    /// When the node gives up. A caller that waits ends its attempt itself.
+    /// When the attempt times out. `None` if a waiting caller cancels it instead.
     until: Option<Duration>,
 }
 
@@ -48,12 +48,12 @@ enum Step {
 }
 
 impl Node {
-    /// Returns why the node isn't part of the cluster that it should be part of.
+    /// Returns why the node has failed to join its cluster.
     pub(in crate::membership) fn problem(&self) -> Option<&Error> {
         self.problem.as_ref()
     }
 
-    /// Returns whether the node looks for others.
+    /// Returns whether the node is searching for other nodes.
     pub(in crate::membership) fn is_searching(&self) -> bool {
         match self.standing {
             Standing::Member => self.swim.num_members() == 0,
@@ -62,7 +62,7 @@ impl Node {
         }
     }
 
-    /// Sets the addresses of the seeds, and why one of them has none.
+    /// Sets the seeds' addresses, and the error if a seed didn't resolve.
     pub(in crate::membership) fn set_seeds(&mut self, seeds: Vec<SocketAddr>, problem: Option<Error>) {
         if self.seeds != seeds {
             self.seeds = seeds;
@@ -82,7 +82,7 @@ impl Node {
         let token = self.rng.random();
         let (next, began) = (self.now, self.now);
         self.attempts.insert(token, Attempt { address, step, next, began, until });
-        self.go_on(token);
+        self.continue_attempt(token);
         token
     }
 
@@ -91,12 +91,12 @@ impl Node {
         self.results.remove(&token)
     }
 
-    /// Returns whether somebody waits for a result that is there.
+    /// Returns whether a result is ready for a waiting caller.
     pub(in crate::membership) fn has_results(&self) -> bool {
         !self.results.is_empty()
     }
 
-    /// Ends an attempt for whose result nobody waits any more.
+    /// Cancels an attempt whose caller has stopped waiting.
     pub(in crate::membership) fn abandon(&mut self, token: u64) {
         self.attempts.remove(&token);
         self.results.remove(&token);
@@ -106,7 +106,7 @@ impl Node {
         let Some(attempt) = self.attempts.remove(&token) else { return };
         match &result {
             Ok(()) => self.problem = None,
-            // A silent address says less than a node that refuses this one.
+            // Keep a rejection, which is more informative than a timeout.
             Err(Error::NoAnswer { .. }) if self.problem.is_some() => {}
             Err(error) if self.is_searching() => self.problem = Some(error.clone()),
             Err(_) => {}
@@ -116,12 +116,12 @@ impl Node {
         }
     }
 
-    /// Looks for other nodes where needed, and repeats what had no answer.
+    /// Searches for other nodes if needed, and retries unanswered requests.
     pub(super) fn join_round(&mut self) {
         let due: Vec<u64> =
             self.attempts.iter().filter(|(_, it)| it.next <= self.now).map(|(token, _)| *token).collect();
         for token in due {
-            self.go_on(token);
+            self.continue_attempt(token);
         }
         let interval = self.settings.probe_interval;
         if self.is_searching() && self.next_search <= self.now {
@@ -132,7 +132,7 @@ impl Node {
             self.greet(addresses);
         }
         if self.next_heal <= self.now {
-            self.next_heal = self.now + interval * HEAL;
+            self.next_heal = self.now + interval * HEAL_INTERVALS;
             if self.standing == Standing::Member {
                 let down =
                     |member: &Member<Identity>| member.state() == foca::State::Down && !member.id().left;
@@ -141,7 +141,7 @@ impl Node {
             }
         }
         if self.next_sync <= self.now {
-            self.next_sync = self.now + interval * SYNC;
+            self.next_sync = self.now + interval * SYNC_INTERVALS;
             let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
             known.insert(self.identity().session);
             self.copies.forget_all_but(&known);
@@ -150,14 +150,14 @@ impl Node {
                 let chosen = self.rng.random_range(0..members);
                 let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
                 if let Some(seed) = seed {
-                    let until = Some(self.now + interval * HEAL);
+                    let until = Some(self.now + interval * HEAL_INTERVALS);
                     self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
                 }
             }
         }
     }
 
-    /// Returns the address of a node at random among those that fit.
+    /// Returns the address of a random node that satisfies `fits`.
     fn any_other(&mut self, fits: impl Fn(&Member<Identity>) -> bool) -> Option<SocketAddr> {
         let count = self.known().filter(|member| fits(member)).count();
         let chosen = if count == 0 { 0 } else { self.rng.random_range(0..count) };
@@ -176,21 +176,21 @@ impl Node {
         }
     }
 
-    /// Sends the question of an attempt, or gives up.
-    fn go_on(&mut self, token: u64) {
+    /// Sends an attempt's next request, or times it out.
+    fn continue_attempt(&mut self, token: u64) {
         let Some(attempt) = self.attempts.get_mut(&token) else { return };
         if attempt.until.is_some_and(|until| until <= self.now) {
             let error = Error::NoAnswer { address: attempt.address, waited: self.now - attempt.began };
             return self.end(token, Err(error));
         }
-        attempt.next = self.now + self.settings.answer_time();
+        attempt.next = self.now + self.settings.response_timeout();
         match &mut attempt.step {
             Step::Greet => {
                 let address = attempt.address;
                 self.say_hello(token, address);
             }
             Step::Check { seed, namesake, checks } => {
-                if *checks == CHECKS {
+                if *checks == NAME_CHECKS {
                     let (seed, generation) = (seed.clone(), namesake.generation);
                     return self.enter(token, seed, Some(generation));
                 }
@@ -235,7 +235,7 @@ impl Node {
         let namesake = self.known().find(|member| member.id().key == hello.node.key);
         let namesake = namesake.map(|member| (member.id().clone(), member.state() != foca::State::Down));
         let welcome = self.greeting(hello.token, namesake);
-        // The answer goes to the address in the sealed packet, which nobody else can have changed.
+        // The response goes to the address inside the sealed packet, which can't be spoofed.
         self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
         Ok(())
     }
@@ -258,7 +258,7 @@ impl Node {
             None
         };
         if let Some(error) = refusal {
-            // Of two nodes that are alone, the one that started first keeps the name.
+            // If both nodes are alone, the one that started first keeps the name.
             let is_first = own.generation < welcome.node.generation && self.swim.num_members() == 0;
             let is_safe = self.standing == Standing::Member && (is_first || self.swim.num_members() > 0);
             if matches!(error, Error::NameTaken { .. }) && !is_safe {
@@ -271,7 +271,7 @@ impl Node {
             Some((namesake, true)) if namesake.session != own.session && namesake.address != own.address => {
                 let step = Step::Check { seed: welcome.node, namesake, checks: 0 };
                 self.attempts.get_mut(&welcome.token).expect("it is there").step = step;
-                self.go_on(welcome.token);
+                self.continue_attempt(welcome.token);
             }
             Some((namesake, active)) if namesake.session != own.session || !active => {
                 self.enter(welcome.token, welcome.node, Some(namesake.generation));
@@ -289,13 +289,13 @@ impl Node {
             let _ = self.swim.change_identity(identity, &mut self.effects);
             self.standing = Standing::Member;
         }
-        // These fail only for packets without room for two identities, which the settings exclude.
+        // These fail only if a packet can't hold two identities, which the settings rule out.
         let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), false, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.settle();
         self.attempts.get_mut(&token).expect("only living attempts enter").step =
             Step::Learn { seed, cursor: 0 };
-        self.go_on(token);
+        self.continue_attempt(token);
     }
 
     /// Sends the next part of the list of nodes, in the order of their keys.
@@ -343,13 +343,13 @@ impl Node {
         while content.has_remaining() {
             members.push(take_member(&mut content)?);
         }
-        // The others know this already, so it isn't spread.
+        // The other nodes already know this, so it isn't broadcast.
         let _ = self.swim.apply_many(members.into_iter(), false, &mut self.effects);
         self.settle();
         if is_last {
             self.end(token, Ok(()));
         } else {
-            self.go_on(token);
+            self.continue_attempt(token);
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! A node without sockets, threads or a clock: it takes packets and the time, and returns packets.
+//! A node without sockets, threads or a clock: its inputs are packets and the time, and its output is
+//! packets.
 //!
 //! The [driver](super::driver) gives it a socket, and tests give it a simulated network.
 
@@ -23,14 +24,14 @@ use super::{Error, Settings, State};
 use copies::{Copies, News};
 use join::Attempt;
 
-/// Whether the cluster takes this node for a member.
+/// Whether the cluster regards this node as a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// It does, or the node knows no other one.
+    /// The node is a member, or knows no other nodes.
     Member,
-    /// It took the node for dead. The node joins again under a new identity.
+    /// The cluster declared the node dead. It rejoins under a new identity.
     Dropped,
-    /// Another node has the name. This one is silent, and asks from time to time whether the name is free.
+    /// Another node has the name. This one stays silent, and periodically checks whether the name is free.
     Refused,
     /// The node has left.
     Left,
@@ -39,13 +40,13 @@ enum Standing {
 pub(super) struct Node {
     settings: Settings,
     swim: Foca<Identity, Codec, SmallRng, News>,
-    /// What the library for SWIM wants done.
+    /// The actions that the SWIM library has requested.
     effects: AccumulatingRuntime<Identity>,
-    /// Timers of the library by their time, and by their order when they have the same.
+    /// The library's timers, ordered by deadline, then by insertion.
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
     timer: u64,
     now: Duration,
-    /// When the node does next what isn't part of SWIM.
+    /// When the next round of periodic work outside SWIM is due.
     round: Duration,
     /// The number of the last packet.
     counter: u64,
@@ -67,8 +68,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates a node. `generation` must be higher than at the last start, as the time is. The rare exception
-    /// costs an answer of the first seed.
+    /// Creates a node. `generation` should be higher than at the last start; the current time will do. If it
+    /// isn't higher, the first seed's response corrects it.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let identity = Identity::new(&settings.name, address, rng.random(), generation, false);
         let news = News::new(identity.session);
@@ -76,7 +77,7 @@ impl Node {
         let swim = Foca::with_custom_broadcast(identity, settings.swim(), gossip, Codec, news.clone());
         let services =
             Services::new(About { http: settings.http.clone(), version: settings.version.clone() });
-        // Nodes that start together spread their exchanges.
+        // A random phase keeps nodes that start together from sending in lockstep.
         let phase = settings.probe_interval.mul_f64(rng.random());
         Self {
             swim,
@@ -95,8 +96,8 @@ impl Node {
             results: HashMap::new(),
             problem: None,
             next_search: Duration::ZERO,
-            next_heal: phase * join::HEAL,
-            next_sync: phase * join::SYNC,
+            next_heal: phase * join::HEAL_INTERVALS,
+            next_sync: phase * join::SYNC_INTERVALS,
             services,
             copies: Copies::new(news),
             settings,
@@ -119,7 +120,7 @@ impl Node {
         &self.copies
     }
 
-    /// Returns the other nodes, with those that are down.
+    /// Returns the other nodes, including those that are down.
     pub(super) fn others(&self) -> impl Iterator<Item = (&Identity, State)> {
         self.known().map(|member| {
             let state = match member.state() {
@@ -132,7 +133,7 @@ impl Node {
         })
     }
 
-    /// Returns what the library for SWIM knows, without former identities of this node.
+    /// Returns the SWIM library's members, except former identities of this node.
     fn known(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
         let own = self.identity().key;
         self.swim.iter_membership_state().filter(move |member| member.id().key != own)
@@ -143,7 +144,7 @@ impl Node {
         self.standing == Standing::Left
     }
 
-    /// Tells some nodes that this one leaves. It then is silent, until it joins again.
+    /// Tells a few nodes that this one is leaving. It then stays silent until it joins again.
     pub(super) fn leave(&mut self) {
         if self.standing == Standing::Left {
             return;
@@ -151,7 +152,7 @@ impl Node {
         self.standing = Standing::Left;
         self.attempts.clear();
         let leaving = self.identity().after(0, true);
-        // These fail only for packets without room for the identity, which the settings exclude.
+        // These fail only if a packet can't hold the identity, which the settings rule out.
         let _ = self.swim.change_identity(leaving, &mut self.effects);
         let _ = self.swim.leave_cluster(&mut self.effects);
         self.settle();
@@ -183,7 +184,7 @@ impl Node {
         }
     }
 
-    /// Takes a packet.
+    /// Handles a packet.
     pub(super) fn receive(
         &mut self,
         source: SocketAddr,
@@ -220,7 +221,7 @@ impl Node {
         use bytes::Buf;
         let last = content.try_get_u64()?;
         match self.swim.handle_data(content, &mut self.effects) {
-            // A node with this one's name. It finds that out by itself.
+            // The sender has this node's name, and will detect the conflict itself.
             Ok(()) | Err(foca::Error::DataFromOurselves) => {}
             Err(_) => return Err(Refused::Malformed),
         }
@@ -237,7 +238,7 @@ impl Node {
         self.outgoing.push((address, head.write(content)));
     }
 
-    /// Does what the library for SWIM wants done.
+    /// Performs the actions that the SWIM library has requested.
     fn settle(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
             self.timer += 1;
@@ -261,7 +262,7 @@ impl Node {
         }
     }
 
-    /// Makes the node a member of a complete cluster. `copy` is what each node tells about itself.
+    /// Makes the node a member of a complete cluster. `copy` is what each node advertises.
     #[cfg(test)]
     pub(super) fn preset<'a>(
         &mut self,
@@ -280,7 +281,7 @@ impl Node {
         self.settle();
     }
 
-    /// Takes a new identity, so that the packets of all former senders are void.
+    /// Switches to a new identity, which invalidates all packets addressed to the old session.
     fn change_session(&mut self) {
         let mut identity = self.identity().after(0, false);
         identity.session = self.rng.random();

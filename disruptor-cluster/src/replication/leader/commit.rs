@@ -1,4 +1,4 @@
-//! When a leader commits events, and when it has to stop taking them.
+//! When a leader commits events, and when it must stop accepting them.
 
 use std::time::Duration;
 
@@ -9,23 +9,24 @@ use crate::Error;
 use crate::replication::Role;
 use crate::replication::talk::{Ack, Beat, TermBeat};
 
-/// The shortest time without NATS or without a majority after which a leader refuses events.
+/// The minimum time without NATS, or without a majority, before a leader rejects events.
 const MIN_ISOLATION: Duration = Duration::from_secs(2);
 
 impl Leading<'_> {
-    /// Returns how long the leader goes on without hearing from NATS or from a majority.
+    /// Returns how long the leader continues without hearing from NATS or from a majority.
     pub(super) fn isolation_timeout(&self) -> Duration {
         MIN_ISOLATION.max(self.node.lease() * 2)
     }
 
-    /// Takes a standby's acknowledgement. Returns false if it shows that there is a later term.
+    /// Handles a standby's ack. Returns false if the ack reveals a later term.
     pub(super) fn hear_ack(&mut self, ack: Ack) -> bool {
         let is_current = ack.term == self.term.id || ack.ballot < self.term.ballot;
         self.voters.hear(ack, self.place.next, Instant::now());
         is_current
     }
 
-    /// Commits what the log and a majority have, and begins to serve once that includes all earlier events.
+    /// Commits the events that are in the log and on a majority. Starts serving once that includes all events
+    /// of earlier leaders.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store {
             self.store().await?;
@@ -99,10 +100,10 @@ impl Leading<'_> {
         }
     }
 
-    /// Plans to add or drop a voter, once a majority has the last such change.
+    /// Plans to add or drop a voter, once a majority has the previous change of voters.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
-        // One of two voters must be dropped without its own consent.
+        // With two voters, it must be possible to drop one without its ack.
         let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
         if self.place.is_ranked() && is_settled && self.end.is_none() && !self.is_lost {
             self.next_voters = self.voters.change(voters, self.recent.1, self.node.lease(), now);
@@ -132,8 +133,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Shows the state. A leader that can't acknowledge shows as a standby, so that clients are refused at
-    /// once.
+    /// Publishes the status. A leader that can't acknowledge events reports itself as a standby, so that
+    /// clients fail fast.
     pub(super) fn tell(&mut self) {
         let obstacle = self.obstacle();
         self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;

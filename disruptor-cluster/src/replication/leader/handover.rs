@@ -1,4 +1,4 @@
-//! How a leader ends in good order.
+//! How a leader steps down gracefully.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::{Content, End, Leading, Next};
 use crate::replication::record::Record;
 
 impl Leading<'_> {
-    /// Takes no more events, and lets those that are there arrive.
+    /// Stops accepting events, and lets the pending ones reach the log.
     pub(super) fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
         let end = self.end.get_or_insert(End { to, until: Instant::now() + limit, then });
         if then == Next::Stop {
@@ -17,12 +17,13 @@ impl Leading<'_> {
         self.stream.clone().close();
     }
 
-    /// Returns what comes after this node has led.
+    /// Returns what this node does after stepping down.
     pub(super) fn after_end(&self) -> Next {
         self.end.as_ref().map_or(Next::Open, |end| end.then)
     }
 
-    /// Writes the handover once everything is committed. Returns whether it is time to end without one.
+    /// Writes the handover once everything is committed. Returns true if the leader should stop without a
+    /// handover.
     pub(super) async fn hand_over(&mut self) -> bool {
         let Some(End { to, until, .. }) = &self.end else { return false };
         let is_committed = self.stream.committed() >= self.place.next;

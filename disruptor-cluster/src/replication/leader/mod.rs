@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::Command;
 use super::backlog::Backlog;
-use super::log::{Answer, Log};
+use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
 use super::place::Place;
 use super::record::{Encoder, Record};
@@ -32,38 +32,37 @@ use super::term::Term;
 use super::voters::Voters;
 use crate::Error;
 
-/// The bytes that a message has beside an event: the record's head and the message's headers.
+/// A message's overhead beyond its events: the record's header and the NATS headers.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// The bytes of events in a record: half of the largest message that nats-server takes by default.
-const RECORD: usize = 512 << 10;
+/// The maximum bytes of events in a record: half of nats-server's default maximum message size.
+const MAX_RECORD_BYTES: usize = 512 << 10;
 
-/// The bytes that can be on their way to the log. With the next two limits, this bounds the memory.
-const ON_THEIR_WAY: usize = 16 << 20;
+/// The maximum bytes in flight to the log. Together with the limits below, this bounds memory use.
+const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 
-/// The records that can be on their way.
-const FLIGHTS: usize = 64;
+/// The maximum number of records in flight.
+const MAX_IN_FLIGHT_RECORDS: usize = 64;
 
-/// The number of unanswered records of events after which the leader sends only full ones.
-/// NATS servers and standbys take nearly as long for a small record as for a large one.
-const EAGER: usize = 2;
+/// With this many event records in flight, the leader sends only full ones. NATS servers and standbys take
+/// nearly as long for a small record as for a large one.
+const MAX_PARTIAL_RECORDS: usize = 2;
 
-/// The events that can wait for the log under [`Quorum`](super::Consistency::Quorum). Then publishers wait,
-/// too.
-const HELD: u32 = 1 << 17;
+/// How many events may wait for the log under [`Quorum`](super::Consistency::Quorum) before publishers block.
+const MAX_PENDING_EVENTS: u32 = 1 << 17;
 
-/// The shortest time between two ticks. They come this often while there are news.
-const SHORTEST: Duration = Duration::from_millis(10);
+/// The minimum interval between ticks. They run at this rate while there is something to announce.
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The interval at which to see which server leads the log.
-const LOOKS: Duration = Duration::from_secs(10);
+/// How often to check which NATS server leads the log.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The interval at which the place is stored.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the checkpoint is stored.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A record that was sent and not yet answered.
+/// A record that was sent but not yet acknowledged by JetStream.
 struct Flight {
-    answer: Answer,
+    response: PendingAck,
     number: u64,
     bytes: usize,
     stamp: Stamp,
@@ -71,7 +70,7 @@ struct Flight {
 }
 
 enum Content {
-    /// Events up to before this one.
+    /// Events below this sequence.
     Events(Sequence),
     /// A record of the backlog.
     Consumers(Record),
@@ -80,7 +79,7 @@ enum Content {
     Handover,
 }
 
-/// How a leader ends.
+/// A step-down in progress.
 struct End {
     /// The next leader, if one was named.
     to: Option<String>,
@@ -89,7 +88,7 @@ struct End {
     then: Next,
 }
 
-/// What a leader knows while it leads.
+/// A leader's state.
 struct Leading<'a> {
     node: &'a mut Node,
     log: &'a Log,
@@ -103,12 +102,12 @@ struct Leading<'a> {
     /// The term as the log has it.
     term: Term,
     voters: Voters,
-    /// The number of the record that names the present voters, and those that the next epoch is to name.
+    /// The number of the record that names the current voters, and the voters planned for the next epoch.
     voters_record: u64,
     next_voters: Option<Vec<String>>,
     /// Where the log's events ended a moment ago. A replica that has them has caught up.
     recent: (Instant, Sequence),
-    /// Whether the host was told to lead, and whether events are taken now.
+    /// Whether the host was told to lead, and whether events are being accepted.
     has_begun: bool,
     is_serving: bool,
     has_handed_over: bool,
@@ -116,33 +115,33 @@ struct Leading<'a> {
     /// The number of saved notes that were put into the backlog, and of those that have left it.
     gathered_notes: u64,
     sent_notes: u64,
-    /// That number once those are in the log, with the number of a record behind them.
+    /// Once those notes are in the log: their count, and the number of a record that follows them.
     logged_notes: Option<(u64, u64)>,
-    /// When JetStream has last responded, and what has failed since.
+    /// When JetStream last responded, and the error since then.
     contact: Instant,
     last_error: Option<String>,
-    /// Asks where the log ends, while there is nothing to write. It must reach at least this record.
+    /// While idle, a request for the log's last record number, and the minimum that it must return.
     probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
     backlog: Backlog,
     downloads: Downloads,
     encoder: Encoder,
-    /// The delay before the next epoch. It grows while no events arrive.
+    /// The delay before the next epoch. It grows while no events reach the log.
     backoff: Backoff,
-    /// Whether a record was refused or not answered, so that the log must be read.
+    /// Whether a record was rejected or got no response, so that the log must be read back.
     is_lost: bool,
     end: Option<End>,
     /// Whether the stream is closed and was read to its end.
     has_all: bool,
-    /// When the place was stored, and the bytes that were sent since.
+    /// When the checkpoint was stored, and the bytes sent since.
     stored: (Instant, u64),
-    /// Whether that must happen before the next commit.
+    /// Whether the checkpoint must be stored before the next commit.
     must_store: bool,
-    /// The task that stores it.
+    /// The task that stores the checkpoint.
     storing: Option<JoinHandle<Result<(), Error>>>,
     /// The time of the last tick, and the last record and commit at that time.
     ticked: (Instant, u64, Sequence),
-    /// When to see next which server leads the log.
-    looks: Instant,
+    /// When to check next which NATS server leads the log.
+    next_leader_check: Instant,
     /// The events of the last record.
     batch: Batch,
 }
@@ -161,7 +160,7 @@ impl Node {
         source.seek(place.next);
         source.resume_progress(place.positions.clone());
         if self.is_quorum() {
-            source.hold(HELD);
+            source.hold(MAX_PENDING_EVENTS);
         }
         let mut leading = Leading {
             sent: (place.log, place.checksum),
@@ -185,7 +184,7 @@ impl Node {
             backlog: Backlog::new(place.dead_letters),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
-            backoff: Backoff::new(SHORTEST, self.lease() / 10),
+            backoff: Backoff::new(MIN_TICK_INTERVAL, self.lease() / 10),
             end: None,
             has_all: false,
             stored: (now, 0),
@@ -193,7 +192,8 @@ impl Node {
             storing: None,
             ticked: (now, 0, 0),
             // Right after a failover, the servers may not yet know which of them are lost.
-            looks: now + if term.ballot.epoch == 1 { Duration::ZERO } else { LOOKS / 2 },
+            next_leader_check: now
+                + if term.ballot.epoch == 1 { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 },
             batch: Batch::default(),
             term,
             node: self,
@@ -220,7 +220,7 @@ impl Leading<'_> {
         let interval = self.node.lease() / 5;
         self.beat().await;
         loop {
-            // An event must fit into a message, and NATS may come back with another limit.
+            // An event must fit into a message, and NATS may restart with a different limit.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
             if self.is_lost && !self.recover().await? {
                 return Ok(self.after_end());
@@ -229,8 +229,8 @@ impl Leading<'_> {
             if self.hand_over().await {
                 return Ok(self.after_end());
             }
-            // While the log's leader or the epoch changes, nothing may be on its way.
-            let drains = Instant::now() >= self.looks || self.next_voters.is_some();
+            // No record may be in flight while the log's leader or the epoch changes.
+            let drains = Instant::now() >= self.next_leader_check || self.next_voters.is_some();
             if drains && self.flights.is_empty() && !self.is_lost {
                 self.use_quiet_moment(interval).await;
                 continue;
@@ -241,13 +241,13 @@ impl Leading<'_> {
             let may_send = !drains
                 && self.has_room()
                 && !self.has_all
-                && (self.event_flights() < EAGER || self.has_full_record());
+                && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record());
             let has_news = (self.ticked.1, self.ticked.2) != (self.place.log, self.stream.committed());
-            let tick = self.ticked.0 + if has_news { SHORTEST } else { interval };
+            let tick = self.ticked.0 + if has_news { MIN_TICK_INTERVAL } else { interval };
             let hands_over = self.end.is_some() && self.has_all;
             tokio::select! {
-                answer = first_answer(&mut self.flights), if !self.is_lost => {
-                    if self.arrive(answer) {
+                response = first_response(&mut self.flights), if !self.is_lost => {
+                    if self.arrive(response) {
                         // The next leader reads the log at once.
                         self.beat_at(self.sent.0, self.sent.1).await;
                         return Ok(self.after_end());
@@ -275,7 +275,7 @@ impl Leading<'_> {
                     self.gather()?;
                 }
                 is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
-                // Without events to write, nothing else would show that another node leads.
+                // An idle leader has no other way to notice that another node has taken over.
                 Some(beat) = beats.next() => match self.node.talk.read_beat(&beat) {
                     Some((_, Some(term))) if term.ballot > self.term.ballot => return Ok(self.after_end()),
                     Some((beat, None)) => self.is_lost |= beat.epoch > self.place.epoch(),
@@ -298,20 +298,20 @@ impl Leading<'_> {
         }
     }
 
-    /// Does what needs a moment in which no record is on its way.
+    /// Does the work that requires that no record is in flight.
     async fn use_quiet_moment(&mut self, timeout: Duration) {
-        if Instant::now() < self.looks {
+        if Instant::now() < self.next_leader_check {
             return self.begin_epoch().await;
         }
-        self.looks = Instant::now() + LOOKS;
+        self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
         if let Some(server) = self.node.cluster.nearest_server() {
-            // The server on this machine shouldn't lead: both would be lost together. If this fails, the next
-            // attempt may not.
+            // The local NATS server shouldn't lead the log, or one machine failure would take both leaders.
+            // If this fails, the next check retries it.
             let _ = tokio::time::timeout(timeout, self.log.keep_away_from(&server)).await;
         }
     }
 
-    /// Sends one record of the backlog in each turn, so that events go on beside a large state.
+    /// Sends one backlog record per turn, so that events keep flowing while a large state is sent.
     async fn send_backlog(&mut self) -> Result<(), Error> {
         if self.has_room()
             && let Some(record) = self.backlog.take(self.source.next_sequence())
@@ -335,18 +335,19 @@ impl Leading<'_> {
         self.node.cluster.client().max_payload()
     }
 
-    /// Whether another record may be sent now. None may before its epoch has begun, or after a handover.
+    /// Whether another record may be sent now. Nothing is sent before the epoch has begun, or after a
+    /// handover.
     fn has_room(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
         !self.is_lost
-            && self.bytes < ON_THEIR_WAY
-            && self.flights.len() < FLIGHTS
+            && self.bytes < MAX_IN_FLIGHT_BYTES
+            && self.flights.len() < MAX_IN_FLIGHT_RECORDS
             && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
     }
 
-    /// Returns the bytes that a record should have at most.
+    /// Returns the maximum size of a record, in bytes.
     fn record_size(&self) -> usize {
-        RECORD.min(self.max_message_bytes() / 2)
+        MAX_RECORD_BYTES.min(self.max_message_bytes() / 2)
     }
 
     async fn send_events(&mut self) -> Result<(), Error> {
@@ -357,7 +358,8 @@ impl Leading<'_> {
         }
         let (mut message, end) = (self.encoder.events(&self.batch), self.batch.end());
         if message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
-            // The event was taken before NATS lowered its limit. Standbys see the gap, and fetch it in parts.
+            // The event was accepted before NATS lowered its limit. Standbys see the gap, and fetch the event
+            // in parts.
             self.batch.begin(end);
             message = self.encoder.events(&self.batch);
         }
@@ -381,11 +383,11 @@ impl Leading<'_> {
         let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
         let stamp = Stamp::new(&message, epoch, self.sent.1, term).of_generation(self.term.ballot.generation);
         match self.log.append(message, &stamp, self.sent.0).await {
-            Ok(answer) => {
+            Ok(response) => {
                 self.sent = (self.sent.0 + 1, stamp.checksum());
                 self.bytes += bytes;
                 self.stored.1 += bytes as u64;
-                self.flights.push_back(Flight { answer, number: self.sent.0, bytes, stamp, content });
+                self.flights.push_back(Flight { response, number: self.sent.0, bytes, stamp, content });
             }
             Err(error) => {
                 if let Content::Consumers(record) = content {
@@ -401,9 +403,10 @@ impl Leading<'_> {
         (self.is_lost, self.last_error) = (true, Some(error.to_string()));
     }
 
-    /// Takes the answer to the first record on its way. Returns whether this node has handed over.
-    fn arrive(&mut self, answer: Result<PublishAck, PublishError>) -> bool {
-        match answer {
+    /// Handles JetStream's response to the oldest record in flight. Returns whether this node has handed
+    /// over.
+    fn arrive(&mut self, response: Result<PublishAck, PublishError>) -> bool {
+        match response {
             Ok(accepted) => self.is_lost = accepted.sequence != self.place.log + 1,
             Err(error) => self.lose(&Error::nats("write to the log", error)),
         }
@@ -419,7 +422,7 @@ impl Leading<'_> {
                 self.backoff.reset();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
-            // This node reads that record again, and then knows that it isn't to lead.
+            // As a standby, this node rereads that record, and so knows that it must not lead.
             Content::Handover => return true,
         }
         false
@@ -430,19 +433,20 @@ impl Leading<'_> {
         self.place.pass(record, stamp);
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
             (self.term, self.voters_record, self.next_voters) = (term, self.place.log, None);
-            // The voters that a restart finds must not be older than those that have acknowledged.
+            // After a restart, the stored voters must be at least as recent as the voters that acknowledged
+            // events.
             self.must_store = true;
         }
     }
 
-    /// Adds what consumers have done and saved to the backlog.
+    /// Adds the consumers' progress and saved states to the backlog.
     fn gather(&mut self) -> Result<(), Error> {
         self.gathered_notes = self.notes.saved();
         let size = self.record_size();
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
     }
 
-    /// Sends a heartbeat, gathers what consumers have done, and looks after the other replicas.
+    /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
     async fn tick(&mut self) -> Result<(), Error> {
         self.ticked = (Instant::now(), self.place.log, self.stream.committed());
         // While records wait, later states and positions replace each other, which bounds the memory.
@@ -460,18 +464,19 @@ impl Leading<'_> {
         self.store_if_due().await
     }
 
-    /// Stores the place now.
+    /// Stores the checkpoint now.
     async fn store(&mut self) -> Result<(), Error> {
         self.finish_storing().await?;
         self.must_store = false;
         self.place.write(self.node.directory())
     }
 
-    /// Stores the place on another thread: on a busy disk, its syncs would hold up all commits.
+    /// Stores the checkpoint on another thread: on a busy disk, its syncs would hold up all commits.
     async fn store_if_due(&mut self) -> Result<(), Error> {
-        // After a crash, the log must still have the records since the stored place.
+        // After a crash, the log must still have all records since the stored checkpoint.
         let (time, bytes) = self.stored;
-        let is_due = time.elapsed() >= INTERVAL && bytes > 0 || bytes > self.node.cluster.settings().keep / 4;
+        let is_due = time.elapsed() >= CHECKPOINT_INTERVAL && bytes > 0
+            || bytes > self.node.cluster.settings().keep / 4;
         if is_due && self.storing.as_ref().is_none_or(JoinHandle::is_finished) {
             self.finish_storing().await?;
             self.stored = (Instant::now(), self.bytes as u64);
@@ -487,10 +492,10 @@ impl Leading<'_> {
     }
 }
 
-/// Waits for the answer to the first record on its way.
-async fn first_answer(flights: &mut VecDeque<Flight>) -> Result<PublishAck, PublishError> {
+/// Waits for JetStream's response to the oldest record in flight.
+async fn first_response(flights: &mut VecDeque<Flight>) -> Result<PublishAck, PublishError> {
     match flights.front_mut() {
-        Some(flight) => flight.answer.as_mut().await,
+        Some(flight) => flight.response.as_mut().await,
         None => std::future::pending().await,
     }
 }

@@ -1,4 +1,4 @@
-//! What a leader does when records are lost on their way, and how it notices a lost log while it is idle.
+//! How a leader recovers from records lost in flight, and how it detects a lost log while idle.
 
 use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::{Content, Leading};
 use crate::Error;
 use crate::replication::log::Entry;
-use crate::replication::node::PAUSE;
+use crate::replication::node::RETRY_DELAY;
 use crate::replication::record::{Leader, Record};
 use crate::replication::term::Term;
 
@@ -16,7 +16,8 @@ impl Leading<'_> {
         self.tell();
         match self.read_back().await {
             Ok(true) => {
-                // Until the servers have elected one to lead the log, they refuse everything at once.
+                // While the NATS servers are electing the log's leader, they reject every request
+                // immediately.
                 tokio::time::sleep(self.backoff.next_delay()).await;
                 self.voters.restart_timeouts(Instant::now());
                 self.next_voters = None;
@@ -26,15 +27,15 @@ impl Leading<'_> {
             Err(error @ Error::Nats { .. }) => {
                 self.lose(&error);
                 self.tell();
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error),
         }
         Ok(true)
     }
 
-    /// Reads what the log has of the records on their way, and prepares to send the others again. Returns
-    /// whether this node still leads.
+    /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
+    /// this node still leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
         if !self.log.check(self.place).await?.1 {
             return Err(Error::Log);
@@ -43,7 +44,7 @@ impl Leading<'_> {
             let stored = match self.log.get_surely(self.place.log + 1).await? {
                 Entry::Record(stored) => stored,
                 Entry::Next => break,
-                // So much was written since that another node must lead.
+                // The log has advanced so far that another node must have taken over.
                 Entry::Removed => return Ok(false),
             };
             let (record, stamp) = (stored.decode()?, &stored.stamp);
@@ -83,7 +84,7 @@ impl Leading<'_> {
         self.send(message, Content::Epoch(record), Some(&term)).await;
     }
 
-    /// Takes the response to a probe: whether the log still reaches as far as it did.
+    /// Handles the response to a probe, which shows whether the log has lost records.
     pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
         self.probe = None;
         match is_intact {
@@ -99,7 +100,7 @@ impl Leading<'_> {
     }
 }
 
-/// Waits for the response to a probe. Returns whether the log reaches the record that it must have.
+/// Waits for the response to a probe. Returns whether the log still has the expected record.
 pub(super) async fn probed(
     probe: &mut Option<(LocalBoxFuture<'_, Result<u64, Error>>, u64)>,
 ) -> Result<bool, Error> {

@@ -1,4 +1,4 @@
-//! Responds to what standbys ask the leader.
+//! Responds to requests from standbys.
 
 use bytes::Bytes;
 use disruptor_engine::replica::Batch;
@@ -16,7 +16,7 @@ impl Leading<'_> {
         let (size, mut batch) = (self.record_size(), Batch::default());
         let response = match ask {
             Ask::Events { from } => {
-                // Only events that are in the log: another node may lead already.
+                // Serve only events that are in the log, because another node may already have taken over.
                 self.source.read_stored(from..self.place.next, &mut batch, size)?;
                 Some(self.encoder.events(&batch))
             }
@@ -35,7 +35,7 @@ impl Leading<'_> {
             Ask::Handover { .. } | Ask::Stored { .. } | Ask::Progress => None,
         };
         if let Some((to, response)) = request.reply.zip(response) {
-            self.node.talk.answer(to, response).await;
+            self.node.talk.respond(to, response).await;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::copy::{StreamCopy, Taken};
 use super::join::Step;
 use super::log::{Entry, Log, Stored};
-use super::node::{Next, Node, PAUSE};
+use super::node::{Next, Node, RETRY_DELAY};
 use super::place::Place;
 use super::recent::Recent;
 use super::talk::{Ack, Ask, TermBeat};
@@ -21,53 +21,55 @@ use super::term::{Ballot, majority};
 use crate::Error;
 use takeover::Takeover;
 
-/// The interval at which the place is stored.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the checkpoint is stored.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The records for which a standby asks at once. One at a time would be slower than the leader writes.
+/// How many records a standby requests at once. One at a time would be slower than the leader writes.
 const READ_AHEAD: usize = 8;
 
-/// The records after which a standby looks for commands and heartbeats again.
-const ROUND: u64 = 64;
+/// How many records a standby applies before it checks for commands and heartbeats again.
+const RECORDS_PER_ROUND: u64 = 64;
 
-/// What a standby knows while it follows.
+/// A standby's state.
 struct Standby<'a> {
     node: &'a mut Node,
     log: &'a Log,
     copy: StreamCopy<'a>,
     takeover: Takeover,
-    /// Overheard records, while this replica keeps up. On a slow link they would hold up those that it needs.
+    /// Records received directly from the leader, only while this replica keeps up. On a slow link they would
+    /// delay the records that it needs.
     recent: Option<Recent>,
-    /// Whether to ask where the log ends, as no leader may have told.
-    must_look: bool,
-    /// Whether the log doesn't continue this replica's history, so that only a leader can.
+    /// Whether to ask JetStream where the log ends, because no leader may have announced it.
+    must_check_log: bool,
+    /// Whether the log doesn't continue this replica's history, so that it can only catch up from a leader.
     is_detached: bool,
-    /// Whether to ask the leader for that now, and when that has last failed.
+    /// Whether to catch up from the leader now, and when that last failed.
     joins: bool,
     join_failed: Option<Instant>,
-    /// The id of a term whose acknowledged events differ from this replica's, and the first that does.
+    /// The id of a term whose acknowledged events differ from this replica's, and the first sequence that
+    /// differs.
     diverged: Option<(u64, Sequence)>,
     /// How many records to ask for at once. After a problem it begins with one, as the link may be slow.
     read_ahead: usize,
-    /// The number of the last record that is known to be written, with its checksum if a leader has told it.
+    /// The number of the last record that is known to be written, with its checksum if a leader has announced
+    /// it.
     announced: (u64, Option<u32>),
-    /// The last heartbeat of a leader that this replica may follow: when it came, and what it said.
+    /// The arrival time and content of the last heartbeat from a leader that this replica may follow.
     beat: Option<(Instant, Option<TermBeat>)>,
-    /// The sequence after the last event of which the leader has told.
+    /// The sequence after the last event that the leader has announced.
     end: Sequence,
-    /// Whether a heartbeat has come since the last acknowledgement, and when that was sent with which
-    /// content.
+    /// Whether a heartbeat has arrived since the last ack, and that ack's time and content.
     owes_ack: bool,
     acked: (Instant, Ack),
     problem: Option<String>,
     opened: Instant,
-    /// When the place was stored, and its epoch, term and rank.
+    /// When the checkpoint was stored, and its epoch, term and rank.
     stored: (Instant, (u64, u64, Ballot)),
-    /// Whether records came since.
+    /// Whether records have arrived since the checkpoint was stored.
     is_unsaved: bool,
 }
 
-/// Returns the part of a place that must be on the disk before the leader hears of it.
+/// Returns the part of a checkpoint that must be on disk before it is reported to the leader.
 fn promises(place: &Place) -> (u64, u64, Ballot) {
     (place.epoch(), place.term_id(), place.rank())
 }
@@ -88,7 +90,7 @@ impl Node {
             node: self,
             log,
             recent: None,
-            must_look: true,
+            must_check_log: true,
             is_detached: copy.place.needs_snapshot,
             joins: true,
             join_failed: None,
@@ -119,7 +121,7 @@ impl Standby<'_> {
         loop {
             self.hear_all(&mut beats).await;
             if self.is_behind() {
-                match self.read_on().await {
+                match self.read_next().await {
                     Ok(None) => {}
                     Ok(Some(next)) => return Ok(next),
                     Err(Error::Log) => self.detach(),
@@ -138,8 +140,8 @@ impl Standby<'_> {
             }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
             tokio::select! {
-                // Commands first: a busy leader always has a new heartbeat. That counts even if it is only
-                // read after this node was due.
+                // Commands go first, because a busy leader always has a new heartbeat. Heartbeats go before
+                // the election timeout, even if they are read late.
                 biased;
                 command = self.node.commands.recv() => {
                     if self.node.obey(command) {
@@ -167,7 +169,7 @@ impl Standby<'_> {
         }
     }
 
-    /// Returns what comes next if this node has left, or if its host should get the stream again.
+    /// Returns the next step if this node has left, or if its host should get the stream again.
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.place.voters();
@@ -180,7 +182,7 @@ impl Standby<'_> {
         }
     }
 
-    /// Takes all heartbeats that are there, or this replica would fall behind while it reads.
+    /// Handles all pending heartbeats, or this replica would fall behind while it reads.
     async fn hear_all(&mut self, beats: &mut Subscriber) {
         while let Some(Some(beat)) = beats.next().now_or_never() {
             self.hear(&beat).await;
@@ -199,9 +201,9 @@ impl Standby<'_> {
         let has_diverged = self.diverged.is_some_and(|(id, _)| id == term.map_or(0, |it| it.term));
         if !has_diverged {
             self.diverged = None;
-            self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= PAUSE);
+            self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
         }
-        // A leader that this replica may have to refuse doesn't keep it from standing.
+        // A leader that this replica may have to reject doesn't reset its election timeout.
         if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == place.term_id()) {
             self.takeover.wait_for_leader();
         }
@@ -209,7 +211,7 @@ impl Standby<'_> {
             self.announced = (beat.log, term.and_then(|it| it.checksum));
         }
         // A later term has no fewer records, unless the log was rebuilt.
-        self.must_look |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
+        self.must_check_log |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
         (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
         if !self.is_detached {
             self.problem = None;
@@ -218,21 +220,22 @@ impl Standby<'_> {
     }
 
     fn is_behind(&self) -> bool {
-        self.must_look || if self.is_detached { self.joins } else { self.announced.0 > self.copy.place.log }
+        self.must_check_log
+            || if self.is_detached { self.joins } else { self.announced.0 > self.copy.place.log }
     }
 
     fn detach(&mut self) {
-        (self.is_detached, self.must_look, self.recent) = (true, false, None);
+        (self.is_detached, self.must_check_log, self.recent) = (true, false, None);
         self.joins = self.diverged.is_none();
         self.takeover.has_won = false;
     }
 
-    /// Copies the next records, or takes the next step towards the leader's place. [`Error::Log`] says that
-    /// the log doesn't continue this replica's history.
-    async fn read_on(&mut self) -> Result<Option<Next>, Error> {
-        if self.must_look {
+    /// Applies the next records, or takes the next step of catching up with the leader. [`Error::Log`] means
+    /// that the log doesn't continue this replica's history.
+    async fn read_next(&mut self) -> Result<Option<Next>, Error> {
+        if self.must_check_log {
             let (last, is_intact) = self.log.check(self.copy.place).await?;
-            (self.announced, self.must_look) = ((last, None), false);
+            (self.announced, self.must_check_log) = ((last, None), false);
             if !is_intact && !self.is_detached {
                 return Err(Error::Log);
             }
@@ -268,8 +271,8 @@ impl Standby<'_> {
         let mut entries = if let Some(records) = overheard {
             stream::iter(records).map(|stored| Ok(Entry::Record(stored))).left_stream()
         } else {
-            self.recent = self.recent.take().filter(|_| count <= ROUND);
-            let numbers = stream::iter(last + 1..=last + count.min(ROUND));
+            self.recent = self.recent.take().filter(|_| count <= RECORDS_PER_ROUND);
+            let numbers = stream::iter(last + 1..=last + count.min(RECORDS_PER_ROUND));
             numbers.map(|number| log.get(number)).buffered(self.read_ahead).right_stream()
         };
         self.read_ahead = READ_AHEAD.min(self.read_ahead + 1);
@@ -283,7 +286,7 @@ impl Standby<'_> {
                 Ok(Entry::Removed) => return Err(Error::Log),
                 // The heartbeat may be older than a rollback.
                 Ok(Entry::Next) | Err(Error::Log) => {
-                    self.must_look = true;
+                    self.must_check_log = true;
                     break;
                 }
                 Err(error) => return Err(error),
@@ -296,7 +299,8 @@ impl Standby<'_> {
         let record = stored.decode()?;
         self.is_unsaved = true;
         if !self.copy.place.counts(&record, &stored.stamp) {
-            // A late record is of an earlier epoch. A later one has begun in records that this replica lacks.
+            // A late record has an earlier epoch. A later epoch must have begun in records that this replica
+            // lacks.
             if stored.stamp.epoch > Some(self.copy.place.epoch()) {
                 return Ok(Taken::Foreign);
             }
@@ -314,7 +318,7 @@ impl Standby<'_> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.talk).await {
             Ok(Step::More) => self.problem = None,
-            Ok(Step::Joined) => (self.is_detached, self.must_look, self.problem) = (false, true, None),
+            Ok(Step::Joined) => (self.is_detached, self.must_check_log, self.problem) = (false, true, None),
             Ok(Step::After(next)) => return Ok(Some(next)),
             Ok(Step::Diverged { term, leader, from }) => {
                 let (pipeline, nodes) = (self.node.name.clone(), [self.node.own_name().to_owned(), leader]);
@@ -336,7 +340,7 @@ impl Standby<'_> {
         self.beat?.1.filter(|beat| beat.term == self.copy.place.term_id())
     }
 
-    /// Waits for the disk, and then tells the leader, readers and operators what this replica has.
+    /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
     async fn settle(&mut self) -> Result<(), Error> {
         self.copy.sync()?;
         let is_established = self.term_beat().is_some_and(|beat| beat.is_established);
@@ -354,7 +358,7 @@ impl Standby<'_> {
         self.confirm()?;
         self.acknowledge(standing.can_lead).await;
         self.tell();
-        if self.is_unsaved && self.stored.0.elapsed() >= INTERVAL {
+        if self.is_unsaved && self.stored.0.elapsed() >= CHECKPOINT_INTERVAL {
             self.store()?;
         }
         Ok(())
@@ -379,7 +383,7 @@ impl Standby<'_> {
         }
     }
 
-    /// Lets readers have the events that no failover can take back.
+    /// Releases to readers the events that no failover can lose.
     fn confirm(&mut self) -> Result<(), Error> {
         let place = &self.copy.place;
         let committed = match &place.term {
@@ -387,7 +391,8 @@ impl Standby<'_> {
             Some(term) if self.copy.is_quorum => {
                 let votes = |node: &str| term.voters.iter().any(|voter| voter == node);
                 let leader_votes = place.leader.as_ref().is_some_and(|leader| votes(&leader.node));
-                // If this replica and the leader are a majority, there is no need to wait for its word.
+                // If this replica and the leader form a majority, there is no need to wait for the leader's
+                // commit.
                 let is_majority =
                     majority(term.voters.len()) <= 2 && leader_votes && votes(self.node.own_name());
                 if is_majority && place.is_ranked() && !place.is_leader() {
@@ -401,22 +406,22 @@ impl Standby<'_> {
         Ok(self.copy.source.confirm(committed.max(self.copy.promised()))?)
     }
 
-    /// Asks the leader to hand over to this node, if somebody wants that. It is asked again with each
-    /// heartbeat, since a message can be lost.
+    /// Asks the leader to hand over to this node, if a promotion was requested. The request is repeated with
+    /// each heartbeat, because messages can be lost.
     async fn ask_to_lead(&mut self) {
         if !self.is_detached && self.node.wants_to_lead() {
             self.node.talk.tell(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
         }
     }
 
-    /// Waits a little after a problem. Returns whether the node should stop.
+    /// Waits before retrying after a problem. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
-        (self.must_look, self.read_ahead, self.recent) = (true, 1, None);
+        (self.must_check_log, self.read_ahead, self.recent) = (true, 1, None);
         self.node.pause(problem).await
     }
 
     fn store(&mut self) -> Result<(), Error> {
-        // Otherwise, a crash could lose events that the place says are there.
+        // Otherwise, a crash could lose events that the checkpoint covers.
         self.copy.sync()?;
         self.copy.replica.store()?;
         self.copy.place.write(self.node.directory())?;

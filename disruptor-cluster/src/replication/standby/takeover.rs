@@ -1,4 +1,4 @@
-//! How a standby becomes the leader: behind the log's last record, or by rebuilding the log from its replica.
+//! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::Standby;
 use crate::Error;
 use crate::replication::election::{Candidate, Standing, Verdict};
 use crate::replication::log::{Entry, is_overtaken};
-use crate::replication::node::PAUSE;
+use crate::replication::node::RETRY_DELAY;
 use crate::replication::place::Place;
 use crate::replication::record::{Encoder, Leader, Record};
 use crate::replication::stamp::Stamp;
@@ -18,30 +18,30 @@ use crate::replication::term::{Ballot, MIN_QUORUM_VOTERS, Term};
 /// How long to wait for the response to the record with which this node takes over.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The pause after this node was refused as leader.
-const REFUSED: Duration = Duration::from_millis(50);
+/// The delay after this node's bid for leadership was rejected.
+const REJECTED_BID_DELAY: Duration = Duration::from_millis(50);
 
-/// The leases without a leader for which a node lets a replica with more events go first.
+/// For how many leaderless leases a node defers to a replica with more events.
 const PATIENT_LEASES: u32 = 4;
 
-/// When a standby stands for leader, and how that has gone.
+/// A standby's election state.
 #[derive(Debug)]
 pub(super) struct Takeover {
     /// The id of the term for which this node has last stood.
     bid: Option<u64>,
     pub(super) has_won: bool,
-    /// Whether the last attempt has failed for want of other replicas.
+    /// Whether the last attempt failed because too few replicas responded.
     pub(super) is_blocked: bool,
-    /// Whether nobody else can lead: the leader has handed over to this node, or was this node itself before
-    /// a restart.
+    /// Whether only this node can lead: the leader has handed over to it, or it was the leader before a
+    /// restart.
     is_due: bool,
-    /// When the leader has last sent a heartbeat. Its records don't count: they may be read late.
+    /// When the leader's last heartbeat arrived. Its records don't count, because they may be read late.
     heard: Instant,
-    /// When this node can stand at the earliest.
+    /// The earliest time at which this node may stand for election.
     not_before: Instant,
     /// Whether it has let others stand first since the last heartbeat.
     has_given_way: bool,
-    /// Whether it has just made sure that the log doesn't continue its history.
+    /// Whether it has just confirmed that the log doesn't continue its history.
     has_rechecked: bool,
 }
 
@@ -65,12 +65,12 @@ impl Takeover {
         }
     }
 
-    /// Begins the lease again, because a leader lives.
+    /// Restarts the lease, because a leader is alive.
     pub(super) fn wait_for_leader(&mut self) {
         *self = Self { is_due: self.is_due, has_won: self.has_won, ..Self::waiting(self.bid) };
     }
 
-    /// Notes what a record that was copied says about who leads.
+    /// Updates the election state from a record that was applied.
     pub(super) fn note(&mut self, record: &Record, place: &mut Place, own_name: &str) {
         match record {
             Record::Leader(leader) => {
@@ -90,7 +90,7 @@ impl Takeover {
 }
 
 impl Standby<'_> {
-    /// Returns when this node stands for leader if it hears of none until then.
+    /// Returns when this node will stand for election, unless it hears from a leader first.
     pub(super) fn due(&mut self) -> Instant {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
         let is_first = self.copy.place.leader.is_none();
@@ -99,28 +99,29 @@ impl Standby<'_> {
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
 
-    /// Stands for leader, if this node may. Returns whether it leads.
+    /// Stands for election, if this node may. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         if !self.node.can_lead() {
-            self.takeover.not_before = Instant::now() + PAUSE;
-            // This shows whether NATS is away, which would be the problem to report.
-            self.must_look = true;
+            self.takeover.not_before = Instant::now() + RETRY_DELAY;
+            // This check reveals whether NATS is down, which would be the problem to report.
+            self.must_check_log = true;
             return Ok(false);
         }
         let is_forced = self.node.resolves();
         // The replica that has the events may not be open yet, and then doesn't respond to the poll.
         let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
         if is_blank && !is_forced && self.node.host.expects_events() {
-            (self.takeover.not_before, self.must_look) = (Instant::now() + PAUSE, true);
+            (self.takeover.not_before, self.must_check_log) = (Instant::now() + RETRY_DELAY, true);
             (self.takeover.is_blocked, self.problem) = (true, Some(Error::Gap { next: 0 }.to_string()));
             return Ok(false);
         }
         if !is_forced && (self.rechecks() || self.gives_way().await) {
             return Ok(false);
         }
-        // A disk that can't take this can't take events either.
+        // A disk that can't store the checkpoint can't store events either.
         self.store()?;
-        // The end of the log comes first: a node that takes over after the poll then makes this bid fail.
+        // Read the end of the log before polling, so that this bid fails if another node takes over after the
+        // poll.
         let is_rebuild = is_forced || self.is_detached;
         let (after, last) = if is_rebuild { self.last_record().await? } else { (self.copy.place.log, None) };
         let lease = self.node.lease();
@@ -133,10 +134,10 @@ impl Standby<'_> {
         };
         let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.talk, timeout).await;
-        // Whatever comes of this, the log then says who leads.
-        (self.must_look, self.takeover.has_rechecked) = (true, false);
+        // Whatever the outcome, the log will show who leads.
+        (self.must_check_log, self.takeover.has_rechecked) = (true, false);
         if !is_forced && !self.may_stand(&candidate, &responses, after, last.as_ref()) {
-            self.takeover.not_before = Instant::now() + REFUSED.mul_f64(1.0 + fastrand::f64());
+            self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
             return Ok(false);
         }
         self.takeover.is_due = false;
@@ -155,17 +156,18 @@ impl Standby<'_> {
         self.bid(term, after).await
     }
 
-    /// Reads the log once more before it is given up: a NATS server that was catching up may have answered.
+    /// Rereads the log before giving up on it, because the response may have come from a NATS server that was
+    /// catching up.
     fn rechecks(&mut self) -> bool {
         let rechecks = self.is_detached && !self.copy.place.needs_snapshot && !self.takeover.has_rechecked;
         if rechecks {
-            (self.is_detached, self.must_look, self.takeover.has_rechecked) = (false, true, true);
+            (self.is_detached, self.must_check_log, self.takeover.has_rechecked) = (false, true, true);
         }
         rechecks
     }
 
-    /// Whether this node lets another one stand first, because the server that leads the log is on its
-    /// machine: if that was lost, nothing could be written for seconds.
+    /// Whether this node lets another stand first, because the log's leader is on this machine: losing the
+    /// machine would then stop writes for seconds.
     async fn gives_way(&mut self) -> bool {
         if self.takeover.is_due || self.takeover.has_given_way || self.copy.place.leader.is_none() {
             return false;
@@ -186,7 +188,7 @@ impl Standby<'_> {
         Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
     }
 
-    /// Decides from the poll, and reports what is in the way.
+    /// Decides from the poll whether to stand, and reports any obstacle.
     fn may_stand(
         &mut self,
         candidate: &Candidate,
@@ -202,7 +204,8 @@ impl Standby<'_> {
             match last.generation.cmp(&place.ballot().generation) {
                 // An operator has chosen another history, so the voters that this replica knows don't count.
                 Ordering::Greater => true,
-                // Without three voters, only the log can show that others have gone on without this replica.
+                // With fewer than three voters, only the log can show that others have continued without this
+                // replica.
                 Ordering::Equal => is_ahead && candidate.voters.len() < MIN_QUORUM_VOTERS,
                 Ordering::Less => false,
             }
@@ -218,7 +221,8 @@ impl Standby<'_> {
         false
     }
 
-    /// Writes that this node leads, which succeeds only if the log still ends with the record `after`.
+    /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
+    /// `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         let (settings, place) = (self.node.cluster.settings(), &mut *self.copy.place);
         // Retention may have removed events that were never in the log.
@@ -251,16 +255,17 @@ impl Standby<'_> {
             }
             Err(error) if !is_overtaken(&error) => Err(Error::nats("take over", error)),
             _ => {
-                // What this node hasn't read may be of the former leader or of another one.
-                self.takeover.not_before = Instant::now() + if term.is_rebuild { PAUSE } else { REFUSED };
+                // The unread records may be from the former leader or from a new one.
+                self.takeover.not_before =
+                    Instant::now() + if term.is_rebuild { RETRY_DELAY } else { REJECTED_BID_DELAY };
                 Ok(false)
             }
         }
     }
 }
 
-/// Returns the id of a new term. It comes from the system: a generator in memory would be cloned with a
-/// running machine.
+/// Returns the id of a new term. It comes from the OS, because an in-memory generator would be duplicated
+/// when a running VM is cloned.
 fn random_id() -> u64 {
     use rand::TryRng;
     rand::rngs::SysRng.try_next_u64().unwrap_or_else(|_| fastrand::u64(..)).max(1)

@@ -9,7 +9,7 @@ use encoding_rs_io::DecodeReaderBytes;
 use super::price;
 use crate::message::{Market, Order, Side, Trade};
 
-/// The columns, with other names that they have.
+/// The columns, with their alternative names.
 const COLUMNS: [(&str, &[&str]); 6] = [
     ("account", &["account", "acct", "client"]),
     ("symbol", &["symbol", "ticker", "instrument"]),
@@ -24,7 +24,7 @@ const COLUMNS: [(&str, &[&str]); 6] = [
 /// since 1970.
 ///
 /// # Errors
-/// Returns the first mistake, with its line.
+/// Returns the first error, with its line.
 pub fn read(path: &Path) -> Result<Vec<Market>, BoxError> {
     let mut text = String::new();
     DecodeReaderBytes::new(std::fs::File::open(path)?).read_to_string(&mut text).map_err(|error| {
@@ -35,11 +35,11 @@ pub fn read(path: &Path) -> Result<Vec<Market>, BoxError> {
 }
 
 fn parse(text: &str) -> Result<Vec<Market>, String> {
-    // Some spreadsheets say first which separator they use.
+    // Some spreadsheets declare their separator in the first line.
     let text = text.strip_prefix("sep=").and_then(|rest| Some(rest.split_once('\n')?.1)).unwrap_or(text);
     let first = text.lines().next().unwrap_or_default();
     let separator = [b';', b'\t', b','].into_iter().max_by_key(|separator| {
-        // The last of equals wins, so a file with one column has commas.
+        // Ties go to the last candidate, so a file with one column counts as comma-separated.
         first.bytes().filter(|byte| byte == separator).count()
     });
     let mut rows = csv::ReaderBuilder::new()

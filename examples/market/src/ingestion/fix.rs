@@ -1,4 +1,4 @@
-//! FIX 4.4 over TCP: logon, heartbeats, sequence gaps, new orders, and reports on what became of them.
+//! FIX 4.4 over TCP: logon, heartbeats, sequence gaps, new orders, and execution reports.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,21 +16,21 @@ use crate::trading::State;
 
 const SEPARATOR: u8 = 1;
 /// A field longer than this ends the session.
-const LONGEST_FIELD: u64 = 1_000;
-/// How long the exchange is silent at most. The logon says so, in seconds.
+const MAX_FIELD_BYTES: u64 = 1_000;
+/// The heartbeat interval. The logon response announces it, in seconds.
 const HEARTBEAT: Duration = Duration::from_secs(30);
 /// How many heartbeats a silent client gets before the session ends.
-const MOST_HEARTBEATS: u32 = 3;
+const MAX_MISSED_HEARTBEATS: u32 = 3;
 
 /// A message: its fields by tag. None of the fields that the exchange reads comes twice.
 type Fields = BTreeMap<u32, String>;
 
-/// Takes connections until the process ends.
+/// Accepts connections until the process exits.
 pub fn serve(listener: &TcpListener, gate: &Gate, stream: &Stream, state: &Arc<Mutex<State>>) {
     for connection in listener.incoming().flatten() {
         let (gate, stream, state) = (gate.clone(), stream.clone(), Arc::clone(state));
         thread::spawn(move || {
-            // A client that leaves without a logout is no error of the exchange.
+            // A client that disconnects without a logout isn't the exchange's error.
             let _ = Session::new(connection).and_then(|session| session.run(gate, &stream, &state));
         });
     }
@@ -64,7 +64,7 @@ impl Session {
             }
             let number: u64 = message.get(&34).and_then(|text| text.parse().ok()).unwrap_or(0);
             if number > self.expected {
-                // Messages are missing: the client sends them again, and then this one.
+                // There is a sequence gap: ask the client to resend the missing messages, including this one.
                 let first = self.expected.to_string();
                 self.send("2", &[(7, &first), (16, "0")])?;
                 continue;
@@ -94,7 +94,7 @@ impl Session {
 
     /// Waits for the next message, and sends heartbeats meanwhile.
     fn next(&mut self) -> Result<Option<Fields>, BoxError> {
-        for _ in 0..MOST_HEARTBEATS {
+        for _ in 0..MAX_MISSED_HEARTBEATS {
             match self.input.fill_buf() {
                 Ok(_) => return read(&mut self.input),
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -107,7 +107,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Publishes an order, and reports what risk says.
+    /// Publishes an order, and reports the result of the risk check.
     fn take_order(&mut self, message: &Fields, gate: &mut Gate, stream: &Stream) -> Result<(), BoxError> {
         let own_id = message.get(&11).cloned().unwrap_or_default();
         let order = match order(message) {
@@ -128,7 +128,7 @@ impl Session {
         Ok(())
     }
 
-    /// Reports the state of an order: it waits, has traded in part or in whole, or has ended before that.
+    /// Reports an order's status: resting, partially filled, filled, or ended without a complete fill.
     fn tell_state(&mut self, message: &Fields, state: &Mutex<State>) -> Result<(), BoxError> {
         let id = message.get(&37).map_or("", String::as_str);
         let order = {
@@ -169,7 +169,7 @@ impl Session {
     }
 }
 
-/// Puts the length before a message, and the checksum behind it.
+/// Adds the length before a message, and the checksum after it.
 fn frame(body: &str) -> Vec<u8> {
     let mut message = format!("8=FIX.4.4\u{1}9={}\u{1}{body}", body.len()).into_bytes();
     let sum = checksum(&message);
@@ -186,12 +186,12 @@ fn read(input: &mut impl BufRead) -> Result<Option<Fields>, BoxError> {
     let (mut fields, mut sum) = (Fields::new(), 0_u8);
     loop {
         let mut field = Vec::new();
-        std::io::Read::take(&mut *input, LONGEST_FIELD).read_until(SEPARATOR, &mut field)?;
+        std::io::Read::take(&mut *input, MAX_FIELD_BYTES).read_until(SEPARATOR, &mut field)?;
         if field.is_empty() && fields.is_empty() {
             return Ok(None);
         }
         if field.pop() != Some(SEPARATOR) {
-            return Err(format!("a field has no end within {LONGEST_FIELD} bytes").into());
+            return Err(format!("a field has no end within {MAX_FIELD_BYTES} bytes").into());
         }
         let text = String::from_utf8(field)?;
         let (tag, value) =

@@ -1,5 +1,5 @@
-//! The agent at the door: takes orders in three forms, checks them, and publishes them. It runs on the
-//! connections' threads. While the ring is full, publishing waits, and so do the clients.
+//! The gateway: it accepts orders in three formats, validates them, and publishes them. It runs on the
+//! connections' threads. A full ring blocks publishing, which applies backpressure to the clients.
 
 pub mod csv;
 pub mod fix;
@@ -45,7 +45,7 @@ impl Gate {
         Ok((id, self.publisher.publish(Market::Twap(twap))?))
     }
 
-    /// Publishes what a file has: a new order, or a trade that has happened elsewhere.
+    /// Publishes a row of a file: a new order, or a trade from another venue.
     ///
     /// # Errors
     /// As [`submit`](Self::submit).

@@ -12,12 +12,12 @@ use tungstenite::Message;
 use super::Gate;
 use crate::message::{Order, Twap};
 
-/// Takes connections until the process ends.
+/// Accepts connections until the process exits.
 pub fn serve(listener: &TcpListener, gate: &Gate) {
     for connection in listener.incoming().flatten() {
         let gate = gate.clone();
         thread::spawn(move || {
-            // A client that leaves without a goodbye is no error of the exchange.
+            // A client that disconnects without a close frame isn't the exchange's error.
             let _ = talk(connection, gate);
         });
     }
@@ -30,7 +30,7 @@ enum Request {
     Order(Order),
 }
 
-/// Answers each order with its number once it is on the disk, or with what is wrong.
+/// Responds to each order with its number once it is on disk, or with an error.
 fn talk(connection: TcpStream, mut gate: Gate) -> Result<(), BoxError> {
     connection.set_nodelay(true)?;
     let mut socket = tungstenite::accept(connection).map_err(|error| error.to_string())?;
@@ -42,7 +42,7 @@ fn talk(connection: TcpStream, mut gate: Gate) -> Result<(), BoxError> {
         };
         let request = match serde_json::from_str(&text) {
             Ok(request) => Ok(request),
-            // The error of an order is clearer than that of both.
+            // Parse it as a plain order, which gives a clearer error than the untagged enum.
             Err(_) => serde_json::from_str(&text).map(Request::Order),
         };
         let answer = match request {

@@ -1,4 +1,4 @@
-//! The order book beside a naive one, which looks at all orders each time.
+//! Compares the order book with a naive one, which scans all orders each time.
 
 use market::book::Book;
 use market::message::{Order, Side, Trade};

@@ -249,7 +249,7 @@ macro_rules! many {
                             for n in 0..EACH {
                                 let value = task * EACH + n;
                                 if n % 7 == task % 7 {
-                                    // A publication that tokio's time limit cancels has published nothing.
+                                    // A publication that tokio's timeout cancels has published nothing.
                                     let publish = producer.publish_async(|event| *event = value);
                                     if tokio::time::timeout(Duration::from_micros(n % 100), publish)
                                         .await

@@ -1,4 +1,4 @@
-//! Tasks that poll. New events, earlier stages and the end of the pipeline wake them.
+//! Tasks that poll. New events, upstream stages and the end of the pipeline wake them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ fn a_task_can_await_a_declared_poller() {
                         }
                     })
                 });
-                // First the release wakes the task, later the earlier stage.
+                // First the release wakes the task, later the upstream stage.
                 std::thread::sleep(Duration::from_millis(10));
                 producer.publish(|event| *event = 0).expect("open");
                 drop(gone);

@@ -1,5 +1,5 @@
-//! Tasks on both ends of a ring in shared memory. Each end has a mapping and a thread of its own that hears
-//! of the other, as in two processes.
+//! Tasks on both ends of a ring in shared memory. Each end has its own mapping and its own thread for
+//! wake-ups from the other end, as in two processes.
 
 use std::time::Duration;
 

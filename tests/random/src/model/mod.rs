@@ -134,7 +134,7 @@ macro_rules! against_a_model {
                         Op::Drop => {}
                         _ => {
                             if model.leaks(by) && !op.waits() {
-                                // The stage passes gaps in its own time, so a single attempt could come too
+                                // The stage passes gaps asynchronously, so a single attempt could come too
                                 // early.
                                 drop(producers[by].try_claim(0).expect("open"));
                                 model.abort(by);

@@ -52,9 +52,9 @@ pub(crate) enum Op {
 pub(crate) enum WhenFull {
     Wait,
     Try,
-    /// Has a time limit of zero.
+    /// Has a timeout of zero.
     Once,
-    /// Has a time limit that the test never reaches.
+    /// Has a timeout that the test never reaches.
     Within,
     Offer,
 }

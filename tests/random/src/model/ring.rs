@@ -123,13 +123,13 @@ impl Model {
         assert!(self.waiting.is_empty());
     }
 
-    /// Returns the expected result of an operation, or `None` if it would wait for ever for another operation
+    /// Returns the expected result of an operation, or `None` if it would wait forever for another operation
     /// of this thread.
     pub(crate) fn expect(&mut self, by: usize, op: &Op) -> Option<Outcome> {
         let (count, how, becomes, panics) = match *op {
             Op::One { how, panics } => (1, how, Fate::Published, panics),
             Op::Many { count, how, panics } => (count, how, Fate::Published, panics),
-            // Translators have no `offer`, and no time limit beyond that of the test.
+            // Translators have no `offer`, and no timeout beyond that of the test.
             Op::With { how, panics } => (1, plain(how), Fate::Published, panics),
             Op::ManyWith { count, how, panics } => (count, plain(how), Fate::Published, panics && count > 0),
             Op::Claim { count, how, fate } => {

@@ -75,7 +75,7 @@ fn describe<P: Publication + 'static>(builder: &mut Builder<Event, P>, scenario:
     logs
 }
 
-/// Performs the acts of a producer. Returns what it has published.
+/// Performs a producer's actions. Returns what it has published.
 fn publish<P: Publication>(
     producer: &mut DynamicProducer<Event, P>,
     (by, ring): (usize, usize),

@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// The largest number of stages in a topology.
+/// The maximum number of stages in a topology.
 pub(crate) const STAGES: usize = 8;
 
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ pub(crate) enum Waiting {
     Backoff,
 }
 
-/// An act of a producer, and its number of events.
+/// An action of a producer, and its number of events.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Act {
     pub(crate) deed: Deed,

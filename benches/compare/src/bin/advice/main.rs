@@ -1,7 +1,7 @@
 //! `advice [ROUNDS [EVENTS]]` measures what each piece of advice in `docs/operating/tuning.md` gains on this
 //! machine.
 //!
-//! It runs the pipelines with and without the advice in turns, and checks every result. Each line has two
+//! It runs the pipelines with and without the advice in turn, and checks every result. Each line has two
 //! ratios: the best time without the advice to the best time with it, and the median of the rounds' ratios.
 //! The advice helps if they are above 1.
 

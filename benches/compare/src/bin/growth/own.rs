@@ -1,4 +1,4 @@
-//! This project. Macros by example write a declaration for each length and width.
+//! This project. `macro_rules!` macros generate a declaration for each length and width.
 
 use std::ops::Range;
 use std::thread;
@@ -104,7 +104,7 @@ pub(super) fn run(dimension: &str, value: u64, events: i64) -> Option<Outcome> {
     }
 }
 
-// Each length and width is compiled by itself, so there are only these.
+// Each length and width is compiled separately, so only these are supported.
 
 fn in_chain(stages: u64, events: i64) -> Option<Outcome> {
     Some(match stages {
@@ -148,7 +148,7 @@ pub(super) fn run_spinning(dimension: &str, value: u64, events: i64) -> Option<O
     if dimension == "ring" { ring(value, events, SpinHint) } else { None }
 }
 
-/// Runs with a ring for each producer. Their events then have no common order.
+/// Runs with a ring for each producer. Their events then have no total order.
 pub(super) fn run_apart(dimension: &str, value: u64, events: i64) -> Option<Outcome> {
     (dimension == "producers" && (1..=16).contains(&value)).then(|| compare::apart(events, value as i64))
 }
