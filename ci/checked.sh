@@ -1,4 +1,4 @@
-# Shared by the scripts that build with special flags. They use one folder, in which cargo keeps builds with
+# Shared by the scripts that build with special flags. They use one directory, where cargo keeps builds with
 # different flags apart. Because they name a target, cargo builds the macros and their dependencies only once,
 # without the flags.
 

@@ -9,7 +9,7 @@
 //! | `mutation` | what the mutation breaks |
 //! | `model` | the beginning of the names of the models that must notice, without `model::` |
 //! | `file` | the source file, below `disruptor-runtime/src` |
-//! | `from`, `to` | a text that the file has exactly once, and its replacement; `\n` is the end of a line |
+//! | `from`, `to` | text that occurs once in the file, and its replacement; `\n` is the end of a line |
 //! | `equivalent` | for a mutation that no test can notice, and that must therefore survive: the reason |
 //! | `quick` | `yes` for mutations that the gate runs |
 //!
@@ -137,7 +137,7 @@ enum Verdict {
     None(String),
 }
 
-/// The time limit for models that take seconds without a mutation.
+/// The timeout for models that take seconds without a mutation.
 const LIMIT: Duration = Duration::from_secs(300);
 
 fn cargo(tree: &Path) -> Command {
@@ -282,7 +282,7 @@ fn all() -> Result<bool, String> {
     }
     copy(&root, &tree).map_err(said)?;
     // The copy gets another version. Otherwise cargo would confuse its crates with those that `ci/loom`
-    // builds in the same folder. Both share their dependencies.
+    // builds in the same directory. Both share their dependencies.
     let manifest = tree.join("Cargo.toml");
     let versioned = fs::read_to_string(&manifest).map_err(said)?;
     let [own, other] =

@@ -26,7 +26,7 @@ def output(*command: str, rustflags: str = "") -> str:
 
 
 def packages(check: dict[str, Any]) -> set[str]:
-    """Return the version, features and, for our own, the folder of each package that a check builds."""
+    """Return the version, features and, for our own, the directory of each package that a check builds."""
     tree = ["cargo", "tree", "--quiet", "--locked", "--prefix=none", "--format={p} [{f}]"]
     trees = [output(*tree, *build.split(), rustflags=check.get("rustflags", "")) for build in check["builds"]]
     lines = "".join(trees).replace(f"({ROOT}", "(.").replace(" (*)", "").splitlines()
@@ -34,7 +34,7 @@ def packages(check: dict[str, Any]) -> set[str]:
 
 
 def root_manifest(names: set[str]) -> dict[str, Any]:
-    """Return the root's manifest without what concerns only other packages than these."""
+    """Return the root's manifest without the parts that concern only other packages."""
     manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
     # Their effect is in the list of packages.
     for key in ("members", "default-members", "dependencies"):

@@ -26,7 +26,7 @@ works() {
   echo "$name: the seeded fault of ci/seeded/$program is reported"
 }
 
-# Runs tests with a sanitizer, in a folder that all checks share, so that the macros are built only once.
+# Runs tests with a sanitizer, in a directory that all checks share, so that the macros are built only once.
 sanitized() {
   local kind=$1
   shift

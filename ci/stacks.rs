@@ -1,6 +1,6 @@
 //! Reuses the stacks of finished threads in the process of a model checker, which creates and drops a stack
-//! for each thread of each order. Without this, two thirds of its time go to the kernel. `ci/loom` loads this
-//! library before the C library (`LD_PRELOAD`).
+//! for each thread of each run. Otherwise it spends two thirds of its time in the kernel. `ci/loom` loads
+//! this library before the C library (`LD_PRELOAD`).
 #![crate_type = "cdylib"]
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};

@@ -3,7 +3,7 @@
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "${BASH_SOURCE[0]}")/../target}")
 tools=$target/tools
-# The system's folders have `ip`, `losetup` and `mkfs`, but aren't in every user's PATH.
+# The sbin directories have `ip`, `losetup` and `mkfs`, but aren't in every user's PATH.
 PATH=$tools/bin:$tools/python/bin:$tools/node_modules/.bin:$PATH:/usr/sbin:/sbin
 
 UNSUPPORTED_STATUS=77
@@ -22,6 +22,6 @@ unsupported() {
 need() {
   local program
   for program in "$@"; do
-    command -v "$program" >/dev/null || fail "there is no $program: run ci/setup"
+    command -v "$program" >/dev/null || fail "$program not found: run ci/setup"
   done
 }

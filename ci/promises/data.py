@@ -1,4 +1,4 @@
-"""Writes a data directory with a released program, and observes what a program makes of it."""
+"""Writes a data directory with a released program, and checks how another version reads it."""
 
 import json
 import tarfile
@@ -11,7 +11,7 @@ from typing import Any
 from server import TIMEOUT_SECONDS, BrokenPromiseError, Server, serve
 
 API = "/api/v1/disruptor"
-# Inputs need absolute paths, and the directory is unpacked in another place each time.
+# Inputs need absolute paths, and the directory is unpacked at a different path each time.
 INPUT = "/proc/self/cwd/input"
 PIPELINES: list[dict[str, Any]] = [
     {"name": "large", "size": 64, "producers": "single", "max_event": "2 MiB", "retention": "10 GiB"},
@@ -29,7 +29,7 @@ PIPELINES: list[dict[str, Any]] = [
     {"name": "log", "inputs": {"lines": {"file": {"path": f"{INPUT}/log.ndjson"}}}},
 ]
 ORDERS = json.dumps([{"quantity": n % 7, "price": n, "note": "größer"} for n in range(40)])
-# Drawings for people: only their types count.
+# Diagrams for humans: only their types are compared.
 VOLATILE_FIELDS = {"text", "mermaid", "dot"}
 
 

@@ -13,7 +13,7 @@ TIMEOUT_SECONDS = 120
 
 
 class BrokenPromiseError(Exception):
-    """The program doesn't do what its release did."""
+    """The binary behaves differently from the release."""
 
 
 @dataclass

@@ -66,7 +66,7 @@ pub enum Error {
     Log,
     /// Too few replicas respond to acknowledge events, or to determine which has the longest history.
     #[error(
-        "too few replicas answer; check that the servers {} run and can reach NATS. If they are lost for good, \
+        "too few replicas answer; check that the servers {} run and reach NATS. If they are lost for good, \
          run `disruptor cluster resolve {pipeline}` on the server with the most events",
         missing.join(", ")
     )]

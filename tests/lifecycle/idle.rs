@@ -290,8 +290,8 @@ impl HandlerMut<i64> for TimeoutCounter {
 
 const SHORT_LIMIT: Duration = Duration::from_millis(2);
 
-/// Fused, downstream and writing stages are notified of timeouts, too; a stage whose wait strategy has no timeout
-/// doesn't.
+/// Fused, downstream and writing stages are notified of timeouts, too; a stage whose wait strategy has no
+/// timeout doesn't.
 #[test]
 fn handlers_learn_of_timeouts() {
     within("a timeout", || {

@@ -31,10 +31,11 @@ impl Backlog {
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
         self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
-        // What is read later covers more, and goes first: a state must not be ahead of its position, and no
-        // position may pass a dead letter, because no later leader handles those events again.
+        // Values that are read later cover more, and are queued first: a state must not be ahead of its
+        // position, and no position may pass a dead letter, because a later leader won't handle those events
+        // again.
         let states = source.new_states()?;
-        // Only a whole position has counts, so the record waits for its events instead of ending before them.
+        // Only a complete position has counts, so the record waits for its events instead of being cut short.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
