@@ -14,7 +14,7 @@ use market::feed;
 use market::ingestion::{Gate, csv, fix, websocket};
 
 const HELP: &str = "\
-Runs a small exchange of five agents on a durable stream.
+Runs a small exchange of four agents on a durable stream.
 
   market [--orders N] [--data DIR]   runs N generated orders, 200,000 by default, and ends with a summary
   market --rate N                    sends N orders a second, instead of as many as the exchange takes
