@@ -90,6 +90,19 @@ impl Decoder {
         self.text.trim_ascii().is_empty()
     }
 
+    /// Returns the number of the line on which an incomplete row or value begins, if it spans lines.
+    #[must_use]
+    pub fn unclosed_line(&self) -> Option<u64> {
+        let mut at = match &self.layout {
+            Layout::Values(values) => values.at,
+            Layout::Table(table) => table.at,
+            Layout::Unknown(_) | Layout::Lines(_) | Layout::Failed => return None,
+        };
+        let (space, text) = self.text.split_at(skip_space(&self.text, 0));
+        at.advance(space);
+        memchr::memchr2(b'\n', b'\r', text).map(|_| at.lines + 1)
+    }
+
     /// Returns what the text has turned out to be: `Json` stands for arrays and values that span lines.
     #[must_use]
     pub fn format(&self) -> Option<Format> {

@@ -13,7 +13,7 @@ pub(crate) struct Values {
     state: State,
     /// Whether an outermost array holds events, instead of being one.
     unrolls_arrays: bool,
-    at: Location,
+    pub(crate) at: Location,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

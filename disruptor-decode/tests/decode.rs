@@ -224,6 +224,15 @@ fn table_has_one_decimal_mark_and_what_is_ambiguous_is_refused() {
 }
 
 #[test]
+fn placeholder_neither_turns_numbers_into_strings_nor_is_dropped_unasked() {
+    check_column(',', &["n/a", "", "5"], &["\"n/a\"", "null", "!line 4: column `v`: `5` is a number, but"]);
+    check_column(',', &["NA", "DE", "5"], &["\"NA\"", "\"DE\"", "\"5\""]);
+    let mut options = Options::new(Format::Csv);
+    options.csv.set_types("v:number").expect("valid");
+    check_with(&options, "v\nn/a\n5\n", &[r#"{"v":null}"#, r#"{"v":5}"#]);
+}
+
+#[test]
 fn options_say_what_is_meant() {
     let mut options = Options::new(Format::Csv);
     options.csv.set_types("zip:string, a, b:c:number").expect("valid");

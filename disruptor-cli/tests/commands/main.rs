@@ -11,5 +11,7 @@ mod local;
 mod manage;
 mod program;
 mod rings;
+mod rotation;
 mod systemd;
+mod tables;
 mod terminal;

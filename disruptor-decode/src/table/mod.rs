@@ -26,7 +26,7 @@ pub(crate) struct Table {
     options: CsvOptions,
     reader: Option<RowReader>,
     columns: Option<Columns>,
-    at: Location,
+    pub(crate) at: Location,
     is_after_cr: bool,
     /// Whether the rest of an invalid row's first line is still to come.
     is_discarding: bool,

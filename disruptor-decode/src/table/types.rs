@@ -12,6 +12,10 @@ use crate::options::{ColumnType, CsvOptions, DecimalMark, Syntax};
 /// How much of a value an error quotes.
 const MAX_QUOTED_CHARS: usize = 60;
 
+/// What people, R, Python, databases and Excel write for a missing value.
+const PLACEHOLDERS: [&str; 11] =
+    ["-", "n/a", "NA", "NaN", "None", "NULL", "\\N", "#N/A", "#DIV/0!", "#VALUE!", "#REF!"];
+
 #[derive(Debug)]
 pub(super) struct Columns {
     columns: Vec<Column>,
@@ -29,6 +33,8 @@ struct Column {
     key: Vec<u8>,
     kind: Option<ColumnType>,
     is_declared: bool,
+    /// Whether it has had placeholders, and no other values.
+    has_only_placeholders: bool,
     /// Whether an empty cell is an empty string instead of `null`.
     is_verbatim: bool,
     syntax: Syntax,
@@ -57,6 +63,7 @@ impl Columns {
                 key,
                 kind: own.or(all),
                 is_declared: own.or(all).is_some(),
+                has_only_placeholders: false,
                 is_verbatim,
                 syntax: options.syntax,
             }
@@ -81,6 +88,23 @@ impl Columns {
         let quotes_all = self.quotes_all.unwrap_or_else(|| are_all_quoted(cells));
         let kinds = self.columns.iter().zip(cells).map(|(column, cell)| match column.kind {
             None if !cell.text.trim().is_empty() => self.infer(column, *cell, quotes_all).map(Some),
+            _ if column.has_only_placeholders
+                && self.infer(column, *cell, quotes_all) != Ok(ColumnType::String) =>
+            {
+                let help = format!(
+                    "add {} to make them null, or {}",
+                    column.typed("number"),
+                    column.typed("string")
+                );
+                match boolean(cell.text) {
+                    Some(_) => Ok(column.kind),
+                    None => Err(column.error(
+                        cell.text,
+                        "is a number, but the column begins with placeholders such as `n/a`",
+                        help,
+                    )),
+                }
+            }
             kind => Ok(kind),
         });
         let kinds = kinds.collect::<Result<Vec<_>, _>>()?;
@@ -92,6 +116,11 @@ impl Columns {
             let text = cell.text.trim();
             match kind {
                 _ if text.is_empty() && !column.is_verbatim => json.extend_from_slice(b"null"),
+                Some(ColumnType::Number | ColumnType::Boolean)
+                    if column.is_declared && is_placeholder(text) =>
+                {
+                    json.extend_from_slice(b"null");
+                }
                 Some(ColumnType::Number) => column.number(text, mark)?.write(json),
                 Some(ColumnType::Boolean) => {
                     let value = boolean(text).ok_or_else(|| column.mismatch(text, "`true` or `false`"))?;
@@ -101,7 +130,12 @@ impl Columns {
             }
         }
         json.push(b'}');
-        self.columns.iter_mut().zip(kinds).for_each(|(column, kind)| column.kind = kind);
+        for ((column, cell), kind) in self.columns.iter_mut().zip(cells).zip(kinds) {
+            if (column.kind.is_none() || column.has_only_placeholders) && !cell.text.trim().is_empty() {
+                column.has_only_placeholders = is_placeholder(cell.text.trim());
+            }
+            column.kind = kind;
+        }
         (self.mark, self.quotes_all) = (mark, Some(quotes_all));
         Ok(())
     }
@@ -175,7 +209,12 @@ impl Column {
     fn mismatch(&self, value: &str, expected: &str) -> Error {
         let reason =
             if self.is_declared { "as the column's type demands" } else { "as the values above it are" };
-        let help = format!("correct the value, or add {}", self.typed("string"));
+        let help = match self.kind {
+            Some(ColumnType::Number) if is_placeholder(value) => {
+                format!("add {} to make it null", self.typed("number"))
+            }
+            _ => format!("correct the value, or add {}", self.typed("string")),
+        };
         self.error(value, &format!("isn't {expected}, {reason}"), help)
     }
 }
@@ -187,6 +226,11 @@ fn only_mark(text: &str) -> Option<DecimalMark> {
         (None, Some(_)) => Some(Comma),
         _ => None,
     }
+}
+
+/// Whether a value stands for a missing one.
+fn is_placeholder(text: &str) -> bool {
+    PLACEHOLDERS.iter().any(|placeholder| text.eq_ignore_ascii_case(placeholder))
 }
 
 fn boolean(text: &str) -> Option<&'static str> {

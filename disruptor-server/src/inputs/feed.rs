@@ -69,6 +69,15 @@ impl Progress {
         (shown.skipped, shown.last_error) = (shown.skipped + 1, Some(reason));
     }
 
+    /// Replaces the list of files that can't be read.
+    pub(super) fn set_problems(&self, problems: Vec<String>) {
+        let mut shown = self.shown();
+        if let Some(new) = problems.iter().find(|problem| !shown.problems.contains(problem)) {
+            shown.last_error = Some(new.clone());
+        }
+        shown.problems = problems;
+    }
+
     /// Records an error after which the input continues.
     pub(super) fn warn(&self, error: String) {
         self.shown().last_error = Some(error);

@@ -57,6 +57,11 @@ pub(super) fn with_formats(error: Error) -> Error {
     error.help("an event is a JSON value; set `form: csv` for a table, or `form: text` for any lines")
 }
 
+/// Extends a checksum by these events.
+pub(super) fn checksum<'a>(before: u32, events: impl Iterator<Item = &'a [u8]>) -> u32 {
+    events.fold(before, crc32c::crc32c_append)
+}
+
 /// A text that is being read. Feed its decoder, then call [`publish`](Self::publish).
 #[derive(Debug)]
 pub(super) struct Reading {
@@ -68,13 +73,15 @@ pub(super) struct Reading {
     pub(super) id: Option<String>,
     /// The number of events that are dealt with.
     pub(super) events: u64,
+    /// Their checksum, by which a file is recognized after it was edited.
+    pub(super) checksum: u32,
     /// Events before this one were published in an earlier reading, and are left out.
     pub(super) published: u64,
 }
 
 impl Reading {
     pub(super) fn new(name: String, decoder: Decoder, skips_errors: bool) -> Self {
-        Self { name, decoder, skips_errors, id: None, events: 0, published: 0 }
+        Self { name, decoder, skips_errors, id: None, events: 0, checksum: 0, published: 0 }
     }
 
     /// Publishes the events that are complete.
@@ -82,26 +89,45 @@ impl Reading {
         while let Some(found) = self.decoder.next() {
             let mut events = match found {
                 Ok(events) => events,
-                // An earlier reading has dealt with it.
-                Err(error) if !error.is_fatal && self.events < self.published => continue,
+                Err(error) if !error.is_fatal && self.events < self.published => {
+                    // An earlier reading has skipped it, or has published it under other options.
+                    self.events += u64::from(!self.skips_errors);
+                    continue;
+                }
                 Err(error) => {
                     self.fail(error.is_fatal, with_formats(error).to_string(), feed)?;
                     continue;
                 }
             };
             let known = self.published.saturating_sub(self.events).min(events.len() as u64);
+            self.checksum = checksum(self.checksum, events.iter().take(known as usize));
             events.skip(known as usize);
             self.events += known;
             let id = self.id.as_deref().map(|id| (id, self.events));
+            let mut payloads = events.iter();
             for outcome in feed.publish(&events, id, self.skips_errors)? {
-                self.events += match outcome {
-                    Outcome::Published { events, .. } => events as u64,
+                let count = match outcome {
+                    Outcome::Published { events, .. } => events,
                     Outcome::Refused(reason) => {
                         self.fail(false, format!("event {}: {reason}", self.events + 1), feed)?;
                         1
                     }
                 };
+                self.checksum = checksum(self.checksum, payloads.by_ref().take(count));
+                self.events += count as u64;
                 self.published = self.events;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the events that are complete, because an earlier reading has published them.
+    pub(super) fn discard(&mut self) -> Result<(), Stop> {
+        for found in &mut self.decoder {
+            match found {
+                Ok(events) => self.checksum = checksum(self.checksum, events.iter()),
+                Err(error) if error.is_fatal => return Err(Stop::Error(format!("{}: {error}", self.name))),
+                Err(_) => {}
             }
         }
         Ok(())

@@ -39,6 +39,11 @@ impl Sources {
         Self { is_local: true, ..self }
     }
 
+    /// Returns the directories that the operator allows.
+    pub(super) fn directories(&self) -> &[PathBuf] {
+        &self.directories
+    }
+
     pub(super) fn may_read(&self, path: &Path) -> bool {
         let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
         // Links could lead out of an allowed directory, so the real path of what exists counts.

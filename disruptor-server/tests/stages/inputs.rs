@@ -14,7 +14,7 @@ use progress::{Patience, within};
 use crate::{create, definition, read_all};
 
 /// Lets inputs read the files in this directory.
-fn reading(directory: &Path) -> StageKinds {
+pub(crate) fn reading(directory: &Path) -> StageKinds {
     let mut kinds = StageKinds::default();
     let directory = directory.canonicalize().expect("it is there");
     kinds.allow(&Allowed { read: vec![directory], ..Allowed::default() }).expect("valid");
@@ -35,7 +35,7 @@ fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -
 }
 
 /// Waits until the pipeline has so many events, and returns them.
-fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
+pub(crate) fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
     let mut patience = Patience::default();
     while (pipeline.stream().committed() as usize) < count {
         patience.check(&format!("{count} events come: {:?}", pipeline.status()));
@@ -44,7 +44,7 @@ fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
     read_all(pipeline.reader(None, Start::First).expect("the journal")).into_iter().map(|it| it.1).collect()
 }
 
-fn append(path: &Path, text: &str) {
+pub(crate) fn append(path: &Path, text: &str) {
     let mut file = File::options().append(true).create(true).open(path).expect("opened");
     file.write_all(text.as_bytes()).expect("written");
 }
@@ -214,7 +214,7 @@ fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
         let text = format!("name: a\ninputs: {{log: {{file: {{path: '{}'}}}}}}", path.display());
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
         let input = wait(&pipeline, "the link is refused", |input| input.state == InputState::Waiting);
-        assert!(input.last_error.expect("one").contains("orders.log is a link"));
+        assert!(input.last_error.expect("one").contains("orders.log: it is a link"));
         assert_eq!(pipeline.stream().committed(), 0);
     });
 }

@@ -4,6 +4,7 @@ mod custom;
 mod exec;
 mod file;
 mod filter;
+mod input_files;
 mod inputs;
 mod nats;
 mod route;

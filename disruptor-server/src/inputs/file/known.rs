@@ -1,251 +1,175 @@
-//! Recognizes files when they are renamed, packed and cut, as log rotation does, and knows how far each is
-//! read.
+//! What an input stores about its files. `docs/server/inputs.md` describes the format.
 
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::time::SystemTime;
+use std::io;
+use std::time::Instant;
 
-use disruptor_decode::decompress;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
-/// The number of bytes by which files are told apart.
-const HEAD: usize = 1024;
+use super::content::Fingerprint;
+use super::entry::{Entry, FileId, Time, Version};
+use super::listing::Archive;
+use crate::auth::digest;
 
-/// The number of files that are remembered after they are gone.
-const MOST_GONE: usize = 1_000;
+/// How many files are remembered after they are gone.
+const MAX_GONE_FILES: usize = 1_000;
 
-/// A file as it is on the disk now.
-#[derive(Clone, Debug)]
-pub(super) struct Listed {
-    pub(super) path: PathBuf,
-    pub(super) name: String,
-    device: u64,
-    pub(super) inode: u64,
-    pub(super) size: u64,
-    pub(super) modified: SystemTime,
-    /// The first bytes, unpacked.
-    head: Vec<u8>,
-    pub(super) is_packed: bool,
-}
-
-impl Listed {
-    /// Looks at a file. Returns `None` if there is nothing to read, or if it is still being packed.
-    pub(super) fn look(path: PathBuf, name: String) -> io::Result<Option<Self>> {
-        let file = match File::open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
-        };
-        let metadata = file.metadata()?;
-        if !metadata.is_file() || metadata.len() == 0 {
-            return Ok(None);
-        }
-        let text = decompress(file)?;
-        let mut head = Vec::new();
-        let read = text.reader.take(HEAD as u64).read_to_end(&mut head);
-        if head.is_empty() || read.is_err() && !text.is_compressed {
-            return read.map(|_| None);
-        }
-        Ok(Some(Self {
-            path,
-            name,
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            size: metadata.len(),
-            modified: metadata.modified()?,
-            head,
-            is_packed: text.is_compressed,
-        }))
-    }
-}
-
-/// How far a file is read.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// The content of one file, under whichever name it is now, and how far it is read.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Known {
     /// The file's number in the ids of its events.
     pub(super) number: u64,
-    name: String,
-    device: u64,
-    inode: u64,
-    /// The length and the hash of its first bytes.
+    pub(super) name: String,
+    /// The name under which it was found first.
+    #[serde(default)]
+    pub(super) origin: String,
+    #[serde(flatten)]
+    pub(super) id: FileId,
+    #[serde(default)]
+    pub(super) version: Version,
+    /// The length and SHA-256 of its first bytes.
     head: (usize, String),
-    /// Reading continues at this byte, behind this number of lines and events.
+    /// Covers every byte that may have been published: it is stored before they are read. Positions of the
+    /// first release have none.
+    #[serde(default)]
+    pub(super) fingerprint: Option<Fingerprint>,
+    /// Reading resumes at this byte, after this many lines.
     pub(super) offset: u64,
     pub(super) lines: u64,
+    /// Without an offset, the decoder needs this many bytes again, whose events are left out.
+    #[serde(default)]
+    pub(super) replay: u64,
+    /// The number and the checksum of the events before the offset, or in the replay.
     pub(super) events: u64,
+    #[serde(default)]
+    pub(super) checksum: Option<u32>,
     /// The number of events that are published.
     pub(super) published: u64,
-    /// The size of the file up to which it needs no more reading.
+    /// The number and the checksum of the events that were published when reading paused.
+    #[serde(default)]
+    pub(super) published_checksum: Option<(u64, u32)>,
+    /// The size on disk at which it was read to its end.
     pub(super) size: u64,
-    /// Whether the file was there before the input, which reads only newer ones.
+    /// Whether it isn't read, because it predates the input or is a copy.
     pub(super) is_left_out: bool,
-    /// Whether reading has stopped at a mistake. Whoever corrects it may change everything but the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copy_of: Option<u64>,
+    /// Whether reading has stopped at an error.
+    #[serde(default, rename = "is_wrong")]
+    pub(super) is_invalid: bool,
     #[serde(default)]
-    pub(super) is_wrong: bool,
+    pub(super) is_gone: bool,
+    /// Whether another file has taken its name.
     #[serde(default)]
-    is_gone: bool,
+    pub(super) is_replaced: bool,
+    /// Since when it is missing, while it may still turn up.
+    #[serde(skip)]
+    pub(super) missing_since: Option<Instant>,
 }
 
 impl Known {
-    /// Whether a text begins as this file does.
-    fn begins_as(&self, text: &[u8]) -> bool {
-        text.get(..self.head.0).is_some_and(|head| hash(head) == self.head.1)
+    /// Returns the number of bytes that need no more reading.
+    pub(super) fn consumed(&self) -> u64 {
+        self.offset.max(self.replay)
     }
 
-    fn update(&mut self, listed: &Listed) {
-        self.name.clone_from(&listed.name);
-        (self.device, self.inode, self.is_gone) = (listed.device, listed.inode, false);
-        if self.head.0 != listed.head.len() {
-            self.head = (listed.head.len(), hash(&listed.head));
+    /// Returns the number of bytes that are known to exist.
+    pub(super) fn length(&self) -> u64 {
+        self.fingerprint.map_or(self.consumed().max(self.head.0 as u64), |it| it.length)
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        self.is_left_out || !self.is_invalid && self.consumed() >= self.length()
+    }
+
+    /// Whether a file begins with everything that is known of this one.
+    pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
+        let (length, sha256) = &self.head;
+        if *length == 0 || entry.start()?.get(..*length).is_none_or(|head| digest(head) != *sha256) {
+            return Ok(false);
+        }
+        match &self.fingerprint {
+            Some(fingerprint) => entry.starts_with(fingerprint),
+            None => Ok(entry.version.size == self.size || entry.fingerprint()?.length >= self.length()),
         }
     }
+
+    /// Records that the content is now in this file.
+    pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
+        let start = entry.start()?;
+        let head = &start[..start.len().min(fingerprint.length as usize)];
+        self.head = (head.len(), digest(head));
+        if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
+            // The first release has read it to its end. For an archive, only the size says so.
+            self.replay = fingerprint.length;
+        }
+        (self.fingerprint, self.version) = (Some(fingerprint), entry.version);
+        self.found_as(entry);
+        Ok(())
+    }
+
+    /// Records where the file is.
+    pub(super) fn found_as(&mut self, entry: &Entry) {
+        self.is_replaced &= self.name == entry.name && entry.is_held();
+        self.name.clone_from(&entry.name);
+        (self.id, self.is_gone, self.missing_since) = (entry.id, false, None);
+    }
+
+    /// Reads the file from its start again, leaving out as many events as are published.
+    pub(super) fn rewind(&mut self) {
+        (self.offset, self.lines, self.replay, self.events, self.size) = (0, 0, 0, 0, 0);
+        self.fingerprint = None;
+    }
 }
 
-fn hash(text: &[u8]) -> String {
-    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// All files that an input has read.
+/// All files that an input has seen, in the order of their numbers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct AllKnown {
-    /// Events of this input from this sequence on may be missing in what the files say.
+    /// Events of this input from this sequence on may be missing in `published`.
     pub(super) sequence: Sequence,
     next: u64,
     pub(super) files: Vec<Known>,
+    /// When the input began.
+    #[serde(default)]
+    pub(super) since: Time,
+    #[serde(default)]
+    pub(super) archives: Vec<Archive>,
 }
 
 impl AllKnown {
-    /// Returns how many files have ever got a number.
-    pub(super) fn numbered(&self) -> u64 {
-        self.next
+    /// Completes the positions of the first release. Call it before `published` changes.
+    pub(super) fn migrate(&mut self) {
+        for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
+            known.origin.clone_from(&known.name);
+            if known.offset == 0 && known.size > 0 && !known.is_invalid {
+                (known.replay, known.events) = (known.size, known.published);
+            }
+        }
     }
 
     pub(super) fn get(&mut self, number: u64) -> Option<&mut Known> {
-        self.files.iter_mut().find(|known| known.number == number)
+        let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
+        Some(&mut self.files[index])
     }
 
-    /// Finds out which file each of these is, and returns their numbers. Leaves out copies of files that are
-    /// still there: rotation makes those before it removes or cuts the file. `is_new` says whether a new file
-    /// is to be read.
-    pub(super) fn recognize(
-        &mut self,
-        listed: Vec<Listed>,
-        is_new: impl Fn(&Listed) -> bool,
-    ) -> Vec<(u64, Listed)> {
-        let (mut found, mut rest) = (Vec::new(), Vec::new());
-        self.files.iter_mut().for_each(|known| known.is_gone = true);
-        for listed in listed {
-            let is_same = |known: &&mut Known| {
-                (known.device, known.inode) == (listed.device, listed.inode)
-                    && known.begins_as(&listed.head)
-                    && listed.size >= known.size
-            };
-            match self.files.iter_mut().find(is_same) {
-                Some(known) => {
-                    known.update(&listed);
-                    found.push((known.number, listed));
-                }
-                None => rest.push(listed),
-            }
-        }
-        for listed in rest {
-            let base = base(&listed.name);
-            let is_corrected =
-                |known: &&mut Known| known.is_gone && known.is_wrong && known.name == listed.name;
-            let is_like = |known: &Known| known.begins_as(&listed.head) && self::base(&known.name) == base;
-            if let Some(known) = self.files.iter_mut().find(is_corrected) {
-                (known.offset, known.lines, known.events, known.size) = (0, 0, 0, 0);
-                known.update(&listed);
-                found.push((known.number, listed));
-            } else if let Some(known) = self.files.iter_mut().find(|known| known.is_gone && is_like(known)) {
-                // Its size may differ now, because it is packed.
-                known.size = 0;
-                known.update(&listed);
-                found.push((known.number, listed));
-            } else if !self.files.iter().any(|known| !known.is_gone && is_like(known)) {
-                let known = self.add(&listed, !is_new(&listed));
-                found.push((known, listed));
-            }
-        }
-        self.forget();
-        found
-    }
-
-    fn add(&mut self, listed: &Listed, is_left_out: bool) -> u64 {
-        let number = self.next;
+    /// Adds a file, and returns its index.
+    pub(super) fn add(&mut self, entry: &Entry) -> usize {
+        let mut known = Known { number: self.next, origin: entry.name.clone(), ..Known::default() };
+        known.found_as(entry);
+        known.version = entry.version;
         self.next += 1;
-        self.files.push(Known {
-            number,
-            name: listed.name.clone(),
-            device: listed.device,
-            inode: listed.inode,
-            head: (listed.head.len(), hash(&listed.head)),
-            offset: 0,
-            lines: 0,
-            events: 0,
-            published: 0,
-            size: 0,
-            is_left_out,
-            is_wrong: false,
-            is_gone: false,
-        });
-        number
+        self.files.push(known);
+        self.files.len() - 1
     }
 
     /// Forgets the oldest files that are gone.
-    fn forget(&mut self) {
+    pub(super) fn forget(&mut self) {
         let gone = self.files.iter().filter(|known| known.is_gone).count();
-        let mut surplus = gone.saturating_sub(MOST_GONE);
+        let mut surplus = gone.saturating_sub(MAX_GONE_FILES);
         self.files.retain(|known| {
             let is_kept = !known.is_gone || surplus == 0;
             surplus -= usize::from(!is_kept);
             is_kept
         });
-    }
-
-    /// Returns the numbers and names of the files that were there at the last look.
-    pub(super) fn present(&self) -> Vec<(u64, String)> {
-        let present = self.files.iter().filter(|known| !known.is_gone && !known.is_left_out);
-        present.map(|known| (known.number, known.name.clone())).collect()
-    }
-}
-
-/// Returns the name that a file had before it was rotated and packed: `orders.log` for `orders.log.2.gz` and
-/// `orders.log-20261220`.
-pub(super) fn base(name: &str) -> &str {
-    let mut base = name;
-    for packed in [".gz", ".zst"] {
-        base = base.strip_suffix(packed).unwrap_or(base);
-    }
-    let without = base.trim_end_matches(|it: char| it.is_ascii_digit() || it == '-');
-    let is_rotated = without.len() < base.len() && !without.trim_end_matches(['.', '-']).is_empty();
-    match without.strip_suffix('.') {
-        Some(before) if is_rotated => before,
-        _ if is_rotated && base[without.len()..].starts_with('-') => without,
-        _ => base,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rotated_files_have_the_name_of_the_first_one() {
-        for rotated in [
-            "orders.log",
-            "orders.log.1",
-            "orders.log.2.gz",
-            "orders.log-20261220",
-            "orders.log-2026-12-20.zst",
-        ] {
-            assert_eq!(base(rotated), "orders.log", "{rotated}");
-        }
-        assert_eq!(base("orders-2026-12-20.ndjson.gz"), "orders-2026-12-20.ndjson");
-        assert_eq!(base("20261220"), "20261220");
-        assert_eq!(base("mp3"), "mp3");
     }
 }

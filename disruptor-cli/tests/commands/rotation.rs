@@ -1,0 +1,338 @@
+//! A model of file inputs: random writes, rotations and kills, compared with what was written.
+//!
+//! `SEED=7` tries other operations, and `DISRUPTOR_PROGRAM=PATH` another build of the program.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::Duration;
+
+use fastrand::Rng;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use progress::Patience;
+use serde_json::{Value, json};
+
+use crate::common::PROGRAM;
+
+const MODES: [&str; 4] = ["create", "copytruncate", "copy", "renamecopy"];
+const FORMATS: [&str; 3] = ["json", "csv", "text"];
+const ROUNDS: usize = 40;
+
+/// A log, its writer and its rotation. Each has a directory and a pipeline.
+#[derive(Debug)]
+struct Log {
+    name: String,
+    directory: PathBuf,
+    mode: &'static str,
+    format: &'static str,
+    /// Further directives of logrotate.
+    options: Vec<&'static str>,
+    is_pattern: bool,
+    /// Without `O_APPEND`, truncation leaves a hole.
+    appends: bool,
+    writer: Option<File>,
+    /// The lines have the numbers up to this one.
+    written: u64,
+    /// The rest of a line that is half written.
+    rest: String,
+    /// The newest comes last.
+    archives: Vec<PathBuf>,
+    rotations: u64,
+    history: Vec<&'static str>,
+}
+
+impl Log {
+    fn new(root: &Path, index: usize, rng: &mut Rng) -> Self {
+        let name = format!("log{index}");
+        fs::create_dir_all(root.join(&name).join("old")).expect("created");
+        let options = ["compress", "delaycompress", "dateext", "olddir old"];
+        let mut log = Self {
+            directory: root.join(&name),
+            name,
+            mode: MODES[index % MODES.len()],
+            format: FORMATS[index % FORMATS.len()],
+            options: options.into_iter().filter(|_| rng.bool()).collect(),
+            is_pattern: rng.u8(..3) == 0,
+            appends: rng.bool(),
+            writer: None,
+            written: 0,
+            rest: String::new(),
+            archives: Vec::new(),
+            rotations: 0,
+            history: Vec::new(),
+        };
+        log.reopen();
+        log.write(rng);
+        log
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.join("app.log")
+    }
+
+    fn has(&self, option: &str) -> bool {
+        self.options.contains(&option)
+    }
+
+    fn definition(&self) -> Value {
+        let path = self.directory.join(if self.is_pattern { "app*" } else { "app.log" });
+        json!({"name": self.name, "inputs": {"log": {"file": {"path": path, "form": self.format}}}})
+    }
+
+    fn append(&mut self, text: &str) {
+        self.writer.as_ref().expect("open").write_all(text.as_bytes()).expect("written");
+    }
+
+    /// Every file begins alike: with a header, or with a banner of 2 KB.
+    fn begin(&mut self) {
+        match self.format {
+            "csv" => self.append("n,side\n"),
+            "text" => self.append(&format!("# {}\n", "a setting ".repeat(200))),
+            _ => {}
+        }
+    }
+
+    fn reopen(&mut self) {
+        let writer = File::options().create(true).write(true).append(self.appends).open(self.path());
+        self.writer = Some(writer.expect("opened"));
+        self.begin();
+    }
+
+    fn end_line(&mut self) {
+        let rest = std::mem::take(&mut self.rest);
+        self.append(&rest);
+    }
+
+    fn write(&mut self, rng: &mut Rng) {
+        let mut text = std::mem::take(&mut self.rest);
+        for _ in 0..if rng.u8(..10) == 0 { 300 } else { rng.u8(1..4).into() } {
+            text += &match self.format {
+                "json" => format!("{{\"n\":{}}}\n", self.written),
+                "csv" => format!("{},sell\n", self.written),
+                _ => format!("line {}\n", self.written),
+            };
+            self.written += 1;
+        }
+        self.rest = text.split_off(text.len() - if rng.u8(..4) == 0 { 3 } else { 0 });
+        self.append(&text);
+    }
+
+    /// Does what logrotate does, with pauses in which the server sees the steps.
+    fn rotate(&mut self, rng: &mut Rng) {
+        let directory = self.directory.join(if self.has("olddir old") { "old" } else { "" });
+        let mut pause = || sleep(Duration::from_millis(if rng.u8(..16) == 0 { 210 } else { 0 }));
+        if self.has("compress") && self.has("delaycompress") {
+            self.compress_newest(&mut pause);
+        }
+        let mut archive = directory.join(format!("app.log-{}", 20_260_100 + self.rotations));
+        if !self.has("dateext") {
+            let count = self.archives.len();
+            for (index, old) in self.archives.iter_mut().enumerate() {
+                let suffix = if old.extension().is_some_and(|it| it == "gz") { ".gz" } else { "" };
+                let new = directory.join(format!("app.log.{}{suffix}", count - index + 1));
+                fs::rename(&old, &new).expect("renamed");
+                *old = new;
+            }
+            archive = directory.join("app.log.1");
+        }
+        let (path, temporary) = (self.path(), self.directory.join("app.log.tmp"));
+        match self.mode {
+            "create" => fs::rename(&path, &archive).expect("renamed"),
+            "renamecopy" => fs::rename(&path, &temporary).expect("renamed"),
+            _ => drop(fs::copy(&path, &archive).expect("copied")),
+        }
+        pause();
+        match self.mode {
+            "copytruncate" => self.truncate(),
+            "copy" => {}
+            _ => self.reopen(),
+        }
+        if self.mode == "renamecopy" {
+            fs::copy(&temporary, &archive).expect("copied");
+            pause();
+            fs::remove_file(&temporary).expect("removed");
+        }
+        self.archives.push(archive);
+        if self.has("compress") && !self.has("delaycompress") {
+            self.compress_newest(&mut pause);
+        }
+    }
+
+    fn compress_newest(&mut self, pause: &mut impl FnMut()) {
+        let Some(plain) = self.archives.last_mut() else { return };
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        gzip.write_all(&fs::read(&plain).expect("read")).expect("compressed");
+        let (bytes, archive) = (gzip.finish().expect("compressed"), format!("{}.gz", plain.display()));
+        let mut file = File::create(&archive).expect("created");
+        for half in bytes.chunks(bytes.len().div_ceil(2)) {
+            file.write_all(half).expect("written");
+            pause();
+        }
+        file.set_modified(plain.metadata().and_then(|it| it.modified()).expect("a time")).expect("set");
+        fs::remove_file(std::mem::replace(plain, archive.into())).expect("removed");
+    }
+
+    fn truncate(&mut self) {
+        self.writer.as_ref().expect("open").set_len(0).expect("truncated");
+        self.begin();
+    }
+
+    fn run_logrotate(&mut self) {
+        let (path, mode, options) = (self.path(), self.mode, self.options.join("\n"));
+        // The date is the same for all rotations, so the format counts them.
+        let date = format!("dateformat -%Y%m%d-{}", self.rotations);
+        let config = self.directory.join("logrotate.conf");
+        let text = format!("{} {{\nrotate 99\n{mode}\n{options}\n{date}\n}}\n", path.display());
+        fs::write(&config, text).expect("written");
+        let mut command = Command::new("logrotate");
+        command.arg("--force").arg("--state").arg(self.directory.join("state")).arg(config);
+        assert!(command.status().expect("logrotate is installed").success());
+        match mode {
+            "copytruncate" => self.begin(),
+            "copy" => {}
+            _ => self.reopen(),
+        }
+    }
+
+    /// Waits until every line is published, and checks that none is there twice.
+    fn verify(&mut self, server: &Running) {
+        self.end_line();
+        let mut patience = Patience::default();
+        loop {
+            let mut counts = BTreeMap::new();
+            for event in server.get(&format!("{}/events?bare=true", self.name)).lines() {
+                let event: Value = serde_json::from_str(event).expect("JSON");
+                let number = match event.as_str() {
+                    Some(line) if line.starts_with("# a setting") => continue,
+                    Some(line) => line.strip_prefix("line ").and_then(|number| number.parse().ok()),
+                    None => event["n"].as_u64(),
+                };
+                *counts
+                    .entry(number.unwrap_or_else(|| panic!("{event} wasn't written: {self:?}")))
+                    .or_insert(0) += 1;
+            }
+            let twice = counts.iter().find(|(_, count)| **count > 1);
+            assert_eq!(twice, None, "a line is published twice: {self:?}");
+            let Some(missing) = (0..self.written).find(|number| !counts.contains_key(number)) else { return };
+            patience.check(&format!("line {missing} is missing: {self:?}: {}", server.get(&self.name)));
+            sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+struct Running {
+    process: Child,
+    address: String,
+}
+
+impl Running {
+    fn start(root: &Path) -> Self {
+        let mut command = Command::new(std::env::var("DISRUPTOR_PROGRAM").unwrap_or(PROGRAM.to_owned()));
+        command.args(["serve", "--bind", "127.0.0.1:0", "--data", "data", "--config", "server.json"]);
+        let mut process = command.current_dir(root).stderr(Stdio::piped()).spawn().expect("the program");
+        let mut log = BufReader::new(process.stderr.take().expect("piped")).lines().map_while(Result::ok);
+        let address = |line: String| Some(line.split_once("listening on ")?.1.split(',').next()?.to_owned());
+        let address = log.find_map(address).expect("the server listens");
+        std::thread::spawn(move || log.count());
+        Self { process, address }
+    }
+
+    fn get(&self, path: &str) -> String {
+        let (mut stream, mut response) =
+            (TcpStream::connect(&self.address).expect("connected"), String::new());
+        write!(stream, "GET /api/v1/disruptor/{path} HTTP/1.0\r\nHost: {}\r\n\r\n", self.address)
+            .expect("sent");
+        stream.read_to_string(&mut response).expect("a response");
+        response.split_once("\r\n\r\n").expect("a body").1.to_owned()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn run_model(uses_logrotate: bool) {
+    let mut rng = Rng::with_seed(std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number")));
+    let scratch = tempfile::tempdir().expect("a directory");
+    let root = scratch.path().canonicalize().expect("it exists");
+    let mut logs: Vec<_> =
+        (0..MODES.len() * FORMATS.len()).map(|index| Log::new(&root, index, &mut rng)).collect();
+    let read: Vec<_> = logs.iter().map(|log| &log.directory).collect();
+    let pipelines: Vec<_> = logs.iter().map(Log::definition).collect();
+    let config = json!({"allow": {"read": read}, "pipelines": pipelines});
+    fs::write(root.join("server.json"), config.to_string()).expect("written");
+    let mut server = Some(Running::start(&root));
+    // What is rotated before an input's first scan predates it.
+    logs.iter_mut().for_each(|log| log.verify(server.as_ref().expect("it runs")));
+    for _ in 0..ROUNDS {
+        for log in &mut logs {
+            let operation = match (rng.u8(..100), &server) {
+                (..40, _) => {
+                    log.write(&mut rng);
+                    "write"
+                }
+                (40..65, _) => {
+                    log.end_line();
+                    log.rotations += 1;
+                    if uses_logrotate {
+                        log.run_logrotate()
+                    } else {
+                        log.rotate(&mut rng)
+                    }
+                    "rotate"
+                }
+                // The other operations destroy lines, which must be published by then.
+                (65, Some(server)) => {
+                    log.verify(server);
+                    log.truncate();
+                    "empty"
+                }
+                (66, Some(server)) => {
+                    log.verify(server);
+                    fs::remove_file(log.path()).expect("removed");
+                    log.writer = None;
+                    log.reopen();
+                    "replace"
+                }
+                (67..70, Some(server)) if log.archives.len() > 1 => {
+                    log.verify(server);
+                    fs::remove_file(log.archives.remove(0)).expect("removed");
+                    "expire"
+                }
+                _ => continue,
+            };
+            log.history.push(operation);
+        }
+        sleep(Duration::from_millis(rng.u64(..120)));
+        if rng.u8(..6) == 0 {
+            logs.iter_mut().for_each(|log| log.history.push(if server.is_some() { "KILL" } else { "START" }));
+            server = if server.take().is_some() { None } else { Some(Running::start(&root)) };
+        }
+    }
+    let server = server.unwrap_or_else(|| Running::start(&root));
+    // The second round shows that nothing came twice after the first.
+    for _ in 0..2 {
+        logs.iter_mut().for_each(|log| log.write(&mut rng));
+        logs.iter_mut().for_each(Log::end_line);
+        logs.iter_mut().for_each(|log| log.verify(&server));
+    }
+}
+
+#[test]
+fn every_line_is_published_once_through_rotations_and_kills() {
+    run_model(false);
+}
+
+#[test]
+#[ignore = "needs logrotate"]
+fn every_line_is_published_once_through_every_mode_of_logrotate() {
+    run_model(true);
+}

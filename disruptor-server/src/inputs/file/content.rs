@@ -1,0 +1,130 @@
+//! What a file contains, whatever its name, inode and compression are.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use crc32c::crc32c;
+use disruptor_decode::decompress;
+use serde::{Deserialize, Serialize};
+
+/// How much of each end of a file its fingerprint covers.
+const SAMPLE_BYTES: u64 = 16 << 10;
+
+/// Identifies the first `length` bytes of a file's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Fingerprint {
+    pub(super) length: u64,
+    head: u32,
+    tail: u32,
+}
+
+impl Fingerprint {
+    /// Whether both are long and begin alike, which is all that shows if one is a part of the other.
+    pub(super) fn begins_like(&self, other: &Self) -> bool {
+        self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
+    }
+}
+
+/// An open file, decompressed and without leading zeros. A writer without `O_APPEND` leaves those when its
+/// file is truncated.
+#[derive(Debug)]
+pub(super) struct Content {
+    pub(super) file: Arc<File>,
+    pub(super) is_compressed: bool,
+    /// The number of leading zeros of a plain file.
+    hole: u64,
+}
+
+impl Content {
+    pub(super) fn new(file: Arc<File>) -> io::Result<Self> {
+        let from = |offset| FileReader { file: Arc::clone(&file), offset };
+        let is_compressed = decompress(from(0))?.is_compressed;
+        let mut hole = 0;
+        if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
+            // The hole may have gigabytes. Most file systems know where it ends.
+            hole = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
+            hole += skip_zeros(&mut BufReader::new(from(hole)))?;
+        }
+        Ok(Self { file, is_compressed, hole })
+    }
+
+    /// Returns a reader from this offset on.
+    pub(super) fn reader(&self, offset: u64) -> io::Result<Box<dyn Read + Send>> {
+        let from = |offset| FileReader { file: Arc::clone(&self.file), offset };
+        if !self.is_compressed {
+            return Ok(Box::new(from(self.hole + offset)));
+        }
+        let mut reader = BufReader::new(decompress(from(0))?.reader);
+        if has_hole(&mut reader)? {
+            skip_zeros(&mut reader)?;
+        }
+        io::copy(&mut reader.by_ref().take(offset), &mut io::sink())?;
+        Ok(Box::new(reader))
+    }
+
+    /// Returns up to this many bytes.
+    pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(length as usize);
+        self.reader(offset)?.take(length).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Returns the fingerprint of a file with this size on disk. An archive is read up to `max_bytes`.
+    pub(super) fn fingerprint(&self, size: u64, max_bytes: u64) -> io::Result<Fingerprint> {
+        if !self.is_compressed {
+            let length = size.saturating_sub(self.hole);
+            let sample = |offset| self.read(offset, length.min(SAMPLE_BYTES)).map(|it| crc32c(&it));
+            return Ok(Fingerprint {
+                length,
+                head: sample(0)?,
+                tail: sample(length.saturating_sub(SAMPLE_BYTES))?,
+            });
+        }
+        let (mut reader, mut window) = (self.reader(0)?.take(max_bytes), Vec::new());
+        let mut length = reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut window)? as u64;
+        let head = crc32c(&window);
+        while let more @ 1.. = reader.by_ref().take(16 * SAMPLE_BYTES).read_to_end(&mut window)? {
+            length += more as u64;
+            window.drain(..window.len() - SAMPLE_BYTES as usize);
+        }
+        Ok(Fingerprint { length, head, tail: crc32c(&window) })
+    }
+
+    /// Whether the content begins with what a fingerprint was taken of.
+    pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
+        let length = fingerprint.length.min(SAMPLE_BYTES);
+        let has =
+            |offset, sum| self.read(offset, length).map(|it| it.len() as u64 == length && crc32c(&it) == sum);
+        Ok(has(0, fingerprint.head)? && has(fingerprint.length - length, fingerprint.tail)?)
+    }
+}
+
+/// A single zero may be half of a character in UTF-16.
+fn has_hole(reader: &mut impl BufRead) -> io::Result<bool> {
+    Ok(reader.fill_buf()?.starts_with(&[0, 0]))
+}
+
+fn skip_zeros(reader: &mut impl BufRead) -> io::Result<u64> {
+    let mut skipped = 0;
+    while let zeros @ 1.. = reader.fill_buf()?.iter().take_while(|byte| **byte == 0).count() {
+        reader.consume(zeros);
+        skipped += zeros as u64;
+    }
+    Ok(skipped)
+}
+
+/// Has an offset of its own, so that several can read one open file.
+struct FileReader {
+    file: Arc<File>,
+    offset: u64,
+}
+
+impl Read for FileReader {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(into, self.offset)?;
+        self.offset += length as u64;
+        Ok(length)
+    }
+}

@@ -1,0 +1,174 @@
+//! A file as one scan has found it.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::content::{Content, Fingerprint};
+
+/// How much of a file is kept in memory, to tell most files apart without reading them.
+const START_BYTES: u64 = 1 << 10;
+
+/// Nanoseconds since 1970.
+pub(super) type Time = u64;
+
+pub(super) fn time(time: SystemTime) -> Time {
+    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as Time)
+}
+
+/// Identifies a file on this machine. Inodes are reused, but not with the same birth time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct FileId {
+    pub(super) device: u64,
+    pub(super) inode: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) created: Option<Time>,
+}
+
+impl FileId {
+    /// Whether both are one file, as far as their birth times are known.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (self.device, self.inode) == (other.device, other.inode)
+            && self.created.zip(other.created).is_none_or(|(one, other)| one == other)
+    }
+
+    fn of(metadata: &Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino(), created: metadata.created().ok().map(time) }
+    }
+}
+
+/// Changes when a file is written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Version {
+    pub(super) size: u64,
+    pub(super) modified: Time,
+}
+
+impl Version {
+    fn of(metadata: &Metadata) -> Self {
+        Self { size: metadata.len(), modified: metadata.modified().map_or(0, time) }
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        Duration::from_nanos(time(SystemTime::now()).saturating_sub(self.modified))
+    }
+}
+
+/// Why a file belongs to an input.
+#[derive(Clone, Debug)]
+pub(super) enum Role {
+    /// The input's path names it.
+    Named,
+    /// Rotation has named it. If it is unknown and older than this, it predates the input.
+    Rotated { since: Time },
+    /// It has no name that the input knows any more, but is still open.
+    Held { file: Arc<File>, is_deleted: bool },
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) path: PathBuf,
+    pub(super) name: String,
+    pub(super) role: Role,
+    pub(super) id: FileId,
+    pub(super) version: Version,
+    pub(super) cache: Arc<Cache>,
+}
+
+/// What is known about one version of a file.
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    start: OnceLock<Vec<u8>>,
+    /// The error is that of a damaged archive, which isn't worth decompressing again.
+    fingerprint: OnceLock<Result<Fingerprint, String>>,
+}
+
+impl Cache {
+    pub(super) fn is_damaged(&self) -> bool {
+        matches!(self.fingerprint.get(), Some(Err(_)))
+    }
+}
+
+impl Entry {
+    pub(super) fn new(path: PathBuf, role: Role, metadata: &Metadata) -> Self {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        Self {
+            path,
+            name,
+            role,
+            id: FileId::of(metadata),
+            version: Version::of(metadata),
+            cache: Arc::default(),
+        }
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        matches!(self.role, Role::Held { .. })
+    }
+
+    /// Takes the file's present version.
+    pub(super) fn refresh(&mut self) {
+        let metadata = fs::metadata(&self.path).ok().filter(|metadata| FileId::of(metadata) == self.id);
+        if let Some(version) = metadata.as_ref().map(Version::of).filter(|version| *version != self.version) {
+            (self.version, self.cache) = (version, Arc::default());
+        }
+    }
+
+    /// Fails with [`ErrorKind::NotFound`] if the file was renamed since the scan.
+    pub(super) fn open(&self) -> io::Result<Content> {
+        if let Role::Held { file, .. } = &self.role {
+            return Content::new(Arc::clone(file));
+        }
+        // A FIFO may have taken its place, and would block.
+        let file =
+            File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(&self.path)?;
+        if FileId::of(&file.metadata()?) != self.id {
+            return Err(ErrorKind::NotFound.into());
+        }
+        Content::new(Arc::new(file))
+    }
+
+    /// Returns the first bytes of the content.
+    pub(super) fn start(&self) -> io::Result<&[u8]> {
+        if let Some(start) = self.cache.start.get() {
+            return Ok(start);
+        }
+        let start = self.open()?.read(0, START_BYTES)?;
+        Ok(self.cache.start.get_or_init(|| start))
+    }
+
+    pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
+        if self.cache.fingerprint.get().is_none() {
+            let content = self.open()?;
+            let fingerprint = match content.fingerprint(self.version.size, u64::MAX) {
+                Err(error) if error.raw_os_error().is_some() => return Err(error),
+                result => result.map_err(|error| format!("the archive is damaged or incomplete: {error}")),
+            };
+            self.cache.fingerprint.get_or_init(|| fingerprint);
+        }
+        self.cache.fingerprint.wait().clone().map_err(io::Error::other)
+    }
+
+    /// Whether the content now begins with what a fingerprint was taken of.
+    pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
+        let content = self.open()?;
+        match self.cache.fingerprint.get() {
+            Some(Ok(own)) if content.is_compressed && own.length <= fingerprint.length => {
+                Ok(own == fingerprint)
+            }
+            _ => content.starts_with(fingerprint),
+        }
+    }
+
+    /// Whether all of this file is the beginning of another.
+    pub(super) fn is_prefix_of(&self, other: &Self) -> io::Result<bool> {
+        let is_alike = self.start()?.iter().zip(other.start()?).all(|(one, other)| one == other);
+        Ok(is_alike && other.starts_with(&self.fingerprint()?)?)
+    }
+}

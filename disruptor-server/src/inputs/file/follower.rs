@@ -1,0 +1,393 @@
+//! The thread of a file input: scans, stores what it has found, and then reads.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_api::FileInput;
+use disruptor_decode::Decoder;
+use disruptor_engine::{ConsumeError, Consumer, Sequence, Start};
+
+use super::entry::{Entry, Role, Version, time};
+use super::known::{AllKnown, Known};
+use super::listing::Selector;
+use super::matching::{Rules, SETTLE_TIME};
+use super::positions::Positions;
+use super::scanner::{Scan, Scanner};
+use super::tail::{Tail, options, read_chunk, unreadable};
+use crate::inputs::Context;
+use crate::inputs::feed::{Feed, Stop};
+use crate::inputs::reading::Reading;
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often a file with an error is tried again, if it has changed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often positions are stored while a long file is read.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this time without a write, a last line counts without its line break, and the file is closed.
+const IDLE_TIME: Duration = Duration::from_secs(60);
+
+/// The same for a file that was rotated, which its writer is about to close.
+const ROTATED_IDLE_TIME: Duration = Duration::from_secs(5);
+
+/// The most files that stay open between two scans.
+const MAX_OPEN_FILES: usize = 64;
+
+pub(super) struct Follower {
+    input: FileInput,
+    /// The prefix of all ids.
+    id: String,
+    selector: Selector,
+    /// Under `disruptor run`, the input ends when it has read everything.
+    is_local: bool,
+    positions: Positions,
+    feed: Feed,
+    scanner: Scanner,
+    known: AllKnown,
+    /// Whether the input has never scanned, in this run or an earlier one.
+    is_first: bool,
+    /// The files that no scan of this run has found yet.
+    unseen: Vec<u64>,
+    stored: Instant,
+    /// Whether positions have advanced since then.
+    has_advanced: bool,
+    tails: BTreeMap<u64, Tail>,
+    blocked: BTreeMap<u64, Blocked>,
+}
+
+/// A file at whose error reading has stopped.
+struct Blocked {
+    reason: String,
+    /// The version with invalid content. `None` after an I/O error.
+    version: Option<Version>,
+    retry: Instant,
+}
+
+impl Follower {
+    /// Returns what runs on the input's thread.
+    pub(super) fn build(input: FileInput, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
+        let Context { name, directory, stream, is_replicated, sources } = *context;
+        let positions = Positions::new(directory, name, is_replicated.then_some(stream));
+        let stored = match positions.load() {
+            Ok(stored) => stored,
+            Err(error) => return Box::new(move || feed.progress.fail(error)),
+        };
+        let recovery =
+            stored.as_ref().map(|it| (stream.consumer(Start::At(it.sequence)), stream.committed()));
+        let mut known = stored.unwrap_or_default();
+        known.migrate();
+        if known.since == 0 {
+            known.since = time(SystemTime::now());
+        }
+        let follower = Self {
+            id: format!("input/{name}"),
+            selector: Selector::new(Path::new(&input.path), sources.clone()),
+            is_local: sources.is_local,
+            is_first: recovery.is_none(),
+            unseen: known.files.iter().map(|known| known.number).collect(),
+            scanner: Scanner::default(),
+            stored: Instant::now(),
+            has_advanced: false,
+            tails: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            input,
+            positions,
+            feed,
+            known,
+        };
+        Box::new(move || follower.run(recovery))
+    }
+
+    fn run(mut self, recovery: Option<(Consumer, Sequence)>) {
+        let progress = Arc::clone(&self.feed.progress);
+        if let Some(Err(error)) = recovery.map(|(consumer, end)| self.recover(consumer, end)) {
+            return progress.fail(format!("cannot find out how far the files are read: {error}"));
+        }
+        loop {
+            let interval = match self.step() {
+                Ok(true) if self.is_local => break,
+                Ok(true) => SCAN_INTERVAL,
+                Ok(false) => SCAN_INTERVAL / 10,
+                Err(Stop::Error(reason)) if self.is_local => break progress.fail(reason),
+                Err(Stop::Error(reason)) => {
+                    progress.wait(reason);
+                    RETRY_INTERVAL
+                }
+                Err(Stop::Asked) => break,
+            };
+            if progress.sleep(interval) {
+                break;
+            }
+        }
+        // If this fails, the next run finds the positions in the stream.
+        if self.has_advanced {
+            let _ = self.store();
+        }
+    }
+
+    /// Finds the events that were published after the positions were stored.
+    fn recover(&mut self, mut consumer: Consumer, end: Sequence) -> Result<(), ConsumeError> {
+        while consumer.next_sequence() < end {
+            let event = match consumer.try_next() {
+                Ok(Some(event)) => event,
+                Ok(None) => break,
+                Err(ConsumeError::Gone { first, .. }) => {
+                    consumer.seek(Start::At(first))?;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let own = event.id().and_then(|id| id.strip_prefix(&self.id)?.strip_prefix('/')?.split_once('/'));
+            if let Some((file, index)) = own
+                && let (Ok(file), Ok(index)) = (file.parse(), index.parse::<u64>())
+                && let Some(known) = self.known.get(file)
+            {
+                known.published = known.published.max(index + 1);
+                self.known.sequence = event.sequence + 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn store(&mut self) -> Result<(), Stop> {
+        self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
+        self.positions.store(&self.known)?;
+        (self.stored, self.has_advanced) = (Instant::now(), false);
+        Ok(())
+    }
+
+    /// Scans, and reads what is new. Returns false if the scan has to be repeated.
+    fn step(&mut self) -> Result<bool, Stop> {
+        let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
+        let rules = Rules {
+            selector: &self.selector,
+            is_first: self.is_first,
+            waits: !self.is_local,
+            input: &self.input,
+        };
+        let Some(mut scan) = self.scanner.scan(&self.known, &held, &rules).map_err(Stop::Error)? else {
+            return Ok(false);
+        };
+        if scan.matches.has_changed || self.is_first {
+            // A restart or the next leader must recognize every byte that may have been published.
+            scan.known.sequence = scan.known.sequence.max(self.feed.next_sequence());
+            self.positions.store(&scan.known)?;
+            self.positions.wait_for_replicas(&self.feed.progress)?;
+            (self.stored, self.has_advanced, self.is_first) = (Instant::now(), false, false);
+        }
+        let mut before = std::mem::replace(&mut self.known, std::mem::take(&mut scan.known));
+        self.note_changes(&mut before, &scan)?;
+        let mut is_complete = true;
+        for (number, entry) in scan.in_order() {
+            is_complete &= self.follow(number, entry)?;
+        }
+        if self.has_advanced && (self.stored.elapsed() >= STORE_INTERVAL || self.is_local) {
+            self.store()?;
+        }
+        if is_complete {
+            self.report(&scan)?;
+        }
+        Ok(is_complete)
+    }
+
+    /// Reports what was lost, and closes the files that were left.
+    fn note_changes(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
+        let progress = Arc::clone(&self.feed.progress);
+        scan.matches.skipped.iter().for_each(|reason| progress.skip(reason.clone()));
+        for known in &mut self.known.files {
+            let Some(earlier) = before.get(known.number).filter(|it| !it.is_gone && !it.is_left_out) else {
+                continue;
+            };
+            let (name, has_left) = (&earlier.name, known.id != earlier.id || known.is_gone);
+            let is_truncated = has_left && scan.entries.iter().any(|it| it.id == earlier.id && !it.is_held());
+            if is_truncated {
+                let window = "lines written just before that are lost unless a copy has them";
+                progress.warn(format!("{name} was truncated: {window}; rotation by renaming is safe"));
+            }
+            if let Some(mut tail) = self.tails.remove(&known.number) {
+                if known.is_gone && tail.offset == known.length() {
+                    tail.reading.decoder.flush();
+                    match tail.publish(known, &mut self.feed) {
+                        Err(Stop::Asked) => return Err(Stop::Asked),
+                        Err(Stop::Error(reason)) => progress.warn(reason),
+                        Ok(()) => self.has_advanced = true,
+                    }
+                } else if !has_left && !scan.matches.rewritten.contains(&known.number) {
+                    self.tails.insert(known.number, tail);
+                }
+            }
+            if known.is_gone {
+                self.blocked.remove(&known.number);
+                let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
+                if !known.is_read() {
+                    progress.skip(format!("{name} is gone, and wasn't read to its end"));
+                } else if was_live && self.unseen.contains(&known.number) {
+                    progress.skip(format!(
+                        "{name} was removed while nobody read it: its last lines may be missing"
+                    ));
+                }
+            }
+        }
+        self.unseen.retain(|number| {
+            self.known.get(*number).is_some_and(|it| it.missing_since.is_some() && !it.is_gone)
+        });
+        self.tails.retain(|number, _| self.known.get(*number).is_some());
+        self.blocked.retain(|number, _| self.known.get(*number).is_some());
+        Ok(())
+    }
+
+    fn known(&mut self, number: u64) -> &mut Known {
+        self.known.get(number).expect("the scan has found it")
+    }
+
+    /// Reads what is new in a file. Its error blocks no other. Returns false if it has changed meanwhile.
+    fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
+        let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
+        if self.known(number).is_read() && !self.tails.contains_key(&number)
+            || self.blocked.get(&number).is_some_and(is_blocked)
+        {
+            return Ok(true);
+        }
+        let started = Instant::now();
+        let (reason, is_invalid) = match self.read(number, entry) {
+            Ok(is_complete) => {
+                if is_complete {
+                    self.blocked.remove(&number);
+                    self.has_advanced |= std::mem::take(&mut self.known(number).is_invalid);
+                }
+                return Ok(is_complete);
+            }
+            Err(Failure::Io(Stop::Error(reason))) => (reason, false),
+            Err(Failure::Content(Stop::Error(reason))) => (reason, true),
+            Err(Failure::Io(Stop::Asked) | Failure::Content(Stop::Asked)) => return Err(Stop::Asked),
+        };
+        // A table is decoded from its start for each attempt, which may take long.
+        let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
+        self.blocked.insert(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
+        self.known(number).is_invalid |= is_invalid;
+        self.store().map(|()| true)
+    }
+
+    fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, Failure> {
+        let io = |error| Failure::Io(unreadable(entry)(error));
+        let fingerprint = self.known(number).fingerprint.expect("the scan has taken it");
+        let tail = self.tails.remove(&number);
+        let content = match entry.open() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.tails.extend(tail.map(|tail| (number, tail)));
+                return Ok(false);
+            }
+            content => content.map_err(io)?,
+        };
+        let mut tail = match tail {
+            Some(tail) => tail,
+            None => {
+                let known = self.known.get(number).expect("the scan has found it");
+                let (options, name) = (options(&self.input, known), entry.path.display().to_string());
+                let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
+                reading.id = Some(format!("{}/{number}", self.id));
+                let tail = Tail::new(reading, options, known, entry, &content);
+                if !content.is_compressed && !content.starts_with(&fingerprint).map_err(io)? {
+                    return Ok(false);
+                }
+                tail.map_err(Failure::Content)?
+            }
+        };
+        tail.follow(entry);
+        let mut reader =
+            content.reader(tail.offset).map_err(io)?.take(fingerprint.length.saturating_sub(tail.offset));
+        while tail.offset < fingerprint.length {
+            // After a truncation, these offsets hold other lines.
+            let chunk = read_chunk(&mut reader).map_err(io)?;
+            let is_intact = content.is_compressed || content.starts_with(&fingerprint).map_err(io)?;
+            let Some(chunk) = chunk.filter(|_| is_intact) else {
+                self.tails.insert(number, tail);
+                return Ok(false);
+            };
+            (tail.offset, tail.changed) = (tail.offset + chunk.len() as u64, Instant::now());
+            tail.ends_with_line = chunk.ends_with(b"\n");
+            tail.reading.decoder.push(chunk);
+            self.publish(number, &mut tail)?;
+            if self.feed.progress.is_stopped() {
+                return Err(Failure::Io(Stop::Asked));
+            }
+            if self.stored.elapsed() >= STORE_INTERVAL {
+                self.store().map_err(Failure::Io)?;
+            }
+        }
+        let is_named = matches!(entry.role, Role::Named);
+        let idle_time = if is_named || entry.is_held() { IDLE_TIME } else { ROTATED_IDLE_TIME };
+        // The file's own time may come from another clock, so it doesn't count alone.
+        let idle = tail.changed.elapsed();
+        let is_idle = idle >= idle_time || idle >= STORE_INTERVAL && entry.version.age() >= idle_time;
+        let has_ended = content.is_compressed || self.is_local;
+        if has_ended || !tail.reading.decoder.is_settled() {
+            // New rows don't close a quote that was left open.
+            let is_stuck = tail.ends_with_line && tail.unclosed().is_some_and(|(_, time)| time >= IDLE_TIME);
+            match (has_ended, is_idle || is_stuck) {
+                (true, _) => tail.reading.decoder.finish(),
+                (false, true) => tail.reading.decoder.flush(),
+                (false, false) => tail.reading.decoder.idle(),
+            }
+            self.publish(number, &mut tail)?;
+        }
+        let is_live = is_named && self.selector.single_file().is_some();
+        let stays_open = is_live || !is_idle && self.tails.len() < MAX_OPEN_FILES;
+        if !has_ended && (stays_open || !tail.reading.decoder.is_settled()) {
+            tail.file = (stays_open || entry.is_held()).then_some(content.file);
+            self.tails.insert(number, tail);
+        }
+        Ok(true)
+    }
+
+    fn publish(&mut self, number: u64, tail: &mut Tail) -> Result<(), Failure> {
+        let known = self.known.get(number).expect("the scan has found it");
+        let before = (known.published, known.consumed());
+        let result = tail.publish(known, &mut self.feed);
+        self.has_advanced |= before != (known.published, known.consumed());
+        result.map_err(Failure::Content)
+    }
+
+    /// Shows the files that can't be read. Under `disruptor run`, this ends the input.
+    fn report(&self, scan: &Scan) -> Result<(), Stop> {
+        let (progress, single_file) = (&self.feed.progress, self.selector.single_file());
+        let mut problems: Vec<_> = self.blocked.values().map(|it| (true, it.reason.clone())).collect();
+        for tail in self.tails.values() {
+            if let Some((line, _)) = tail.unclosed().filter(|(_, time)| *time >= SETTLE_TIME) {
+                let cause = "a quote or bracket isn't closed, and the lines after it wait for that";
+                problems.push((false, format!("{}: line {line}: {cause}", tail.reading.name)));
+            }
+        }
+        for file in &scan.unreadable {
+            let is_needed = self.is_local && file.is_file && !self.input.skip_mistakes;
+            let is_blocking = is_needed || single_file.as_ref() == Some(&file.path);
+            problems.push((is_blocking, format!("cannot read {}: {}", file.path.display(), file.reason)));
+        }
+        if let Some(path) =
+            single_file.filter(|path| self.is_local && scan.entries.is_empty() && !path.exists())
+        {
+            problems.push((true, format!("cannot read {}: there is no such file", path.display())));
+        }
+        let blocking =
+            problems.iter().find(|(is_blocking, _)| *is_blocking).map(|(_, reason)| reason.clone());
+        progress.set_problems(problems.into_iter().map(|(_, reason)| reason).collect());
+        match blocking {
+            Some(reason) if self.is_local => return Err(Stop::Error(reason)),
+            Some(reason) => progress.wait(reason),
+            None if self.is_local => progress.end(),
+            None => progress.resume(),
+        }
+        Ok(())
+    }
+}
+
+/// Why a file can't be read further.
+enum Failure {
+    Io(Stop),
+    Content(Stop),
+}

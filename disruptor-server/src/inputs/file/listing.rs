@@ -1,0 +1,244 @@
+//! Finds the files of an input: those that its path names, and those that rotation has made of them.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use glob::Pattern;
+use serde::{Deserialize, Serialize};
+
+use super::entry::{Entry, Role, Time};
+use crate::inputs::Sources;
+
+/// How rotation changes a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Naming {
+    /// `app.log.1`, `app.log-20261220.gz`
+    Suffix,
+    /// `app.1.log`, `app-2026-12-20.log.gz`, `app.log_2026.12.20`
+    Other,
+}
+
+/// Where rotation puts files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Archive {
+    pub(super) directory: PathBuf,
+    pub(super) naming: Naming,
+    /// Unknown files that were last modified before this time predate the input.
+    pub(super) since: Time,
+}
+
+/// A file that can't be read.
+#[derive(Clone, Debug)]
+pub(super) struct Unreadable {
+    pub(super) path: PathBuf,
+    pub(super) reason: String,
+    /// False for directories, FIFOs and the like, which a pattern may match by accident.
+    pub(super) is_file: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) entries: Vec<Entry>,
+    pub(super) unreadable: Vec<Unreadable>,
+}
+
+/// The path of an input.
+#[derive(Debug)]
+pub(super) struct Selector {
+    directory: PathBuf,
+    name: String,
+    pattern: Option<Pattern>,
+    sources: Sources,
+}
+
+impl Selector {
+    pub(super) fn new(path: &Path, sources: Sources) -> Self {
+        let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let pattern = Pattern::new(&name).ok().filter(|_| has_pattern(&name));
+        Self { directory: directory.to_owned(), name, pattern, sources }
+    }
+
+    /// Returns the path, unless it is a pattern.
+    pub(super) fn single_file(&self) -> Option<PathBuf> {
+        self.pattern.is_none().then(|| self.directory.join(&self.name))
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.pattern.as_ref().map_or(name == self.name, |pattern| pattern.matches(name))
+    }
+
+    /// Returns how rotation would have made this name of one that the path names.
+    pub(super) fn naming(&self, name: &str) -> Option<Naming> {
+        if Some(without_suffix(name)).is_some_and(|base| base != name && self.matches(base)) {
+            return Some(Naming::Suffix);
+        }
+        let name = without_compression(name);
+        let is_stamp = |stamp: &str| {
+            matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
+                && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
+        };
+        let ends = || name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
+        let stamps = name.match_indices(['-', '.', '_']).flat_map(|(at, _)| ends().map(move |end| at..end));
+        let mut stamps = stamps.filter(|range| name.get(range.clone()).is_some_and(is_stamp));
+        stamps.any(|it| self.matches(&[&name[..it.start], &name[it.end..]].concat())).then_some(Naming::Other)
+    }
+
+    /// Lists the named files, and the rotated ones beside them and in these archives.
+    pub(super) fn list(&self, archives: &[Archive]) -> Result<Listing, String> {
+        let mut listing = Listing::default();
+        let rotated = |directory: &Path, name: &str| {
+            let mut here = archives.iter().filter(|archive| archive.directory == directory).peekable();
+            let naming = here.peek().and_then(|_| self.naming(name))?;
+            here.find(|archive| archive.naming == naming)
+                .map(|archive| Role::Rotated { since: archive.since })
+        };
+        let beside = |name: &str| match self.matches(name) {
+            true => Some(Role::Named),
+            false if self.pattern.is_none() && without_suffix(name) == self.name => {
+                Some(Role::Rotated { since: 0 })
+            }
+            false => rotated(&self.directory, name),
+        };
+        self.add(&self.directory, beside, &mut listing)
+            .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
+        let others: HashSet<_> =
+            archives.iter().map(|it| &it.directory).filter(|it| **it != self.directory).collect();
+        for directory in others {
+            match self.add(directory, |name| rotated(directory, name), &mut listing) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    let unreadable =
+                        Unreadable { path: directory.clone(), reason: error.to_string(), is_file: false };
+                    listing.unreadable.push(unreadable);
+                }
+                _ => {}
+            }
+        }
+        // Links give a file several names, of which one counts.
+        let key = |entry: &Entry| (!matches!(entry.role, Role::Named), entry.path.clone());
+        listing.entries.sort_by_cached_key(key);
+        let mut ids = HashSet::new();
+        listing.entries.retain(|entry| ids.insert(entry.id));
+        Ok(listing)
+    }
+
+    /// Lists rotated files that [`list`](Self::list) doesn't: beside the named ones, in the directories that
+    /// the operator allows, and one level below both. Each comes with its archive, and with whether its name
+    /// and place alone show that it belongs to the input.
+    pub(super) fn search(&self, known: &[Archive]) -> Vec<(Archive, bool, Entry)> {
+        let mut directories = Vec::new();
+        for root in [&self.directory].into_iter().chain(self.sources.directories()) {
+            let below = fs::read_dir(root).into_iter().flatten().flatten();
+            let below =
+                below.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
+            directories.extend([root.clone()].into_iter().chain(below.map(|it| it.path())));
+        }
+        let (mut found, mut seen) = (Vec::new(), HashSet::new());
+        for directory in directories {
+            let is_new = directory.canonicalize().is_ok_and(|real| seen.insert(real));
+            let is_beside = directory == self.directory;
+            if !is_new || self.pattern.is_none() && self.is_foreign(&directory, &self.name) {
+                continue;
+            }
+            let is_listed = |naming| {
+                is_beside && self.pattern.is_none() && naming == Naming::Suffix
+                    || known.iter().any(|it| it.directory == directory && it.naming == naming)
+            };
+            let role = |name: &str| {
+                let naming = self.naming(name).filter(|_| !(is_beside && self.matches(name)))?;
+                (!is_listed(naming)).then_some(Role::Rotated { since: 0 })
+            };
+            let mut listing = Listing::default();
+            // A directory that can't be read has nothing to offer.
+            let _ = self.add(&directory, role, &mut listing);
+            for entry in listing.entries {
+                let naming = self.naming(&entry.name).expect("it was listed for its naming");
+                let is_obvious = self.pattern.is_none()
+                    && naming == Naming::Suffix
+                    && directory.parent() == Some(&self.directory);
+                let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
+                found.push((archive, is_obvious, entry));
+            }
+        }
+        found
+    }
+
+    /// Whether a directory belongs to another program, because it or its parent has a live file of this name.
+    pub(super) fn is_foreign(&self, directory: &Path, name: &str) -> bool {
+        directory.ancestors().take(2).take_while(|it| *it != self.directory).any(|it| it.join(name).exists())
+    }
+
+    fn add(
+        &self,
+        directory: &Path,
+        role: impl Fn(&str) -> Option<Role>,
+        into: &mut Listing,
+    ) -> io::Result<()> {
+        let is_allowed = self.sources.may_read_real(&directory.canonicalize()?);
+        for file in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
+            let Some(role) = role(&file.file_name().to_string_lossy()) else { continue };
+            let path = file.path();
+            let mut refuse = |reason: &str, is_file| {
+                into.unreadable.push(Unreadable { path: path.clone(), reason: reason.to_owned(), is_file });
+            };
+            let is_allowed = match file.file_type() {
+                Ok(kind) if !kind.is_symlink() => is_allowed,
+                _ => path.canonicalize().map_or(true, |real| self.sources.may_read_real(&real)),
+            };
+            match fs::metadata(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => refuse(&error.to_string(), true),
+                Ok(_) if !is_allowed => refuse("it is a link to a file that this server may not read", true),
+                Ok(metadata) if metadata.is_file() => into.entries.push(Entry::new(path, role, &metadata)),
+                Ok(metadata) if metadata.is_dir() => refuse("it is a directory", false),
+                Ok(metadata) if metadata.file_type().is_fifo() => refuse("it is a named pipe", false),
+                Ok(_) => refuse("it isn't a regular file", false),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn has_pattern(name: &str) -> bool {
+    name.contains(['*', '?', '['])
+}
+
+fn without_compression(name: &str) -> &str {
+    name.strip_suffix(".gz").or(name.strip_suffix(".zst")).unwrap_or(name)
+}
+
+/// Returns `orders.log` for `orders.log.2.gz` and `orders.log-20261220`.
+pub(super) fn without_suffix(name: &str) -> &str {
+    let name = without_compression(name);
+    let stem = name.trim_end_matches(|char: char| char.is_ascii_digit() || char == '-');
+    let is_rotated = stem.len() < name.len() && !stem.trim_end_matches(['.', '-']).is_empty();
+    match stem.strip_suffix('.') {
+        Some(base) if is_rotated => base,
+        _ if is_rotated && name[stem.len()..].starts_with('-') => stem,
+        _ => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotated_names_are_recognized() {
+        let selector = Selector::new(Path::new("/logs/app.log"), Sources::default());
+        for name in ["app.log.1", "app.log.gz", "app.log.2.gz", "app.log-20261220", "app.log-2026-12-20.zst"]
+        {
+            assert_eq!(selector.naming(name), Some(Naming::Suffix), "{name}");
+        }
+        for name in ["app.1.log", "app-2026-12-20T10.log.gz", "app.log_2026.12.20"] {
+            assert_eq!(selector.naming(name), Some(Naming::Other), "{name}");
+        }
+        for name in ["app.log", "app2.log", "app-eu.log", "app.log.tmp", "other.log.1", "ü-1.ü"] {
+            assert_eq!(selector.naming(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Decides which known content each file of a scan has.
+//!
+//! A file is a known one if it begins with all that is known of that. Each known content goes to one file at
+//! most, so files that begin alike can't hide each other. Of the remaining files, one that is wholly the
+//! beginning of another is a copy, and the others are new.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+
+use disruptor_api::FileInput;
+
+use super::content::Fingerprint;
+use super::entry::{Entry, Role};
+use super::known::{AllKnown, Known};
+use super::listing::{Selector, without_suffix};
+use super::tail::{has_events, options};
+
+/// How long a missing file may take to turn up: while it is compressed, or written again in place.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// How much of an archive that predates the input is decompressed, to recognize it later.
+const MAX_LEFT_OUT_BYTES: u64 = 1 << 20;
+
+/// What matching needs to know about the input.
+pub(super) struct Rules<'a> {
+    pub(super) selector: &'a Selector,
+    /// Whether this is the input's very first scan.
+    pub(super) is_first: bool,
+    /// Whether to wait for missing files.
+    pub(super) waits: bool,
+    pub(super) input: &'a FileInput,
+}
+
+/// The result for one scan.
+#[derive(Debug, Default)]
+pub(super) struct Matches {
+    /// The number of the known content in each entry.
+    pub(super) numbers: Vec<Option<u64>>,
+    /// The entries that can't be read.
+    pub(super) errors: Vec<(usize, io::Error)>,
+    /// The numbers of the files that are read from their start again.
+    pub(super) rewritten: Vec<u64>,
+    /// What entries were matched by. They must still have it after their new fingerprint was taken.
+    pub(super) evidence: Vec<(usize, Fingerprint)>,
+    /// What is skipped or lost.
+    pub(super) skipped: Vec<String>,
+    /// Whether anything must be stored before it is read.
+    pub(super) has_changed: bool,
+}
+
+/// Updates `all` to a scan. Fails if a file was renamed since then.
+pub(super) fn match_files(
+    all: &mut AllKnown,
+    entries: &mut [Entry],
+    rules: &Rules<'_>,
+) -> io::Result<Matches> {
+    let (known_of, entry_of) = (vec![None; entries.len()], vec![None; all.files.len()]);
+    let (postponed, dropped, result) = Default::default();
+    let mut matcher = Matcher { all, entries, rules, known_of, entry_of, postponed, dropped, result };
+    matcher.match_by_inode()?;
+    let unmatched = matcher.unmatched()?;
+    for index in &unmatched {
+        matcher.attempt(*index, Matcher::match_correction)?;
+    }
+    matcher.hand_over_to_copies(&unmatched)?;
+    for index in &unmatched {
+        matcher.attempt(*index, |matcher, index| matcher.match_by_content(index, &unmatched))?;
+    }
+    Ok(matcher.finish())
+}
+
+struct Matcher<'a> {
+    all: &'a mut AllKnown,
+    entries: &'a mut [Entry],
+    rules: &'a Rules<'a>,
+    /// Indices into `all.files` for each entry, and the other way around.
+    known_of: Vec<Option<usize>>,
+    entry_of: Vec<Option<usize>>,
+    /// Entries that a later scan decides.
+    postponed: Vec<usize>,
+    /// The numbers of copies that are copies no more.
+    dropped: Vec<u64>,
+    result: Matches,
+}
+
+impl Matcher<'_> {
+    /// Runs a step for an entry that isn't matched yet. One file's error doesn't concern the others.
+    fn attempt(
+        &mut self,
+        index: usize,
+        step: impl FnOnce(&mut Self, usize) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.known_of[index].is_some() || self.result.errors.iter().any(|(it, _)| *it == index) {
+            return Ok(());
+        }
+        match step(self, index) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
+            Err(error) => self.result.errors.push((index, error)),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    fn link(&mut self, known: usize, index: usize) {
+        self.entry_of.resize(self.all.files.len(), None);
+        (self.entry_of[known], self.known_of[index]) = (Some(index), Some(known));
+    }
+
+    /// Gives known content to a file, with all that the file has beyond it.
+    fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
+        let (file, entry) = (&mut self.all.files[known], &self.entries[index]);
+        let fingerprint = match file.is_left_out && file.copy_of.is_none() {
+            true => entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)?,
+            false => entry.fingerprint()?,
+        };
+        self.result
+            .evidence
+            .extend(file.fingerprint.filter(|it| it.length <= fingerprint.length).map(|it| (index, it)));
+        file.move_to(entry, fingerprint)?;
+        self.result.has_changed = true;
+        self.link(known, index);
+        Ok(())
+    }
+
+    /// Gives known content to a file that has its events in other bytes.
+    fn restart(&mut self, known: usize, index: usize) -> io::Result<()> {
+        self.all.files[known].rewind();
+        let number = self.all.files[known].number;
+        for copy in self.all.files.iter_mut().filter(|it| it.copy_of == Some(number)) {
+            copy.copy_of = None;
+        }
+        self.result.rewritten.push(number);
+        self.assign(known, index)
+    }
+
+    /// Whether a program writes to this name, so that the file is never a copy.
+    fn is_live(&self, entry: &Entry) -> bool {
+        let selector = self.rules.selector;
+        let was_live = || self.all.files.iter().any(|it| it.origin == entry.name && it.copy_of.is_none());
+        matches!(entry.role, Role::Named)
+            && (selector.single_file().is_some() || selector.naming(&entry.name).is_none() && was_live())
+    }
+
+    fn match_by_inode(&mut self) -> io::Result<()> {
+        // Of several with the same inode, the last one to be present wins.
+        let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
+        files.sort_by_key(|(_, known)| known.missing_since.is_none());
+        let inodes: HashMap<_, _> =
+            files.into_iter().map(|(at, it)| ((it.id.device, it.id.inode), at)).collect();
+        for index in 0..self.entries.len() {
+            let id = self.entries[index].id;
+            let Some(&at) = inodes.get(&(id.device, id.inode)) else { continue };
+            self.attempt(index, |matcher, index| {
+                let (known, entry) = (&mut matcher.all.files[at], &matcher.entries[index]);
+                let is_unchanged = known.version == entry.version;
+                let is_deleted = matches!(entry.role, Role::Held { is_deleted: true, .. });
+                if !known.id.is_same(&id) || is_deleted && is_unchanged {
+                    return Ok(());
+                }
+                if is_unchanged {
+                    matcher.result.has_changed |= known.name != entry.name;
+                    known.found_as(entry);
+                    matcher.link(at, index);
+                } else if known.copy_of.is_some() {
+                    matcher.dropped.push(known.number);
+                } else {
+                    let result = known
+                        .is_continued_by(entry)
+                        .and_then(|is_it| if is_it { matcher.assign(at, index) } else { Ok(()) });
+                    // A file that can't be read for now isn't missing.
+                    return result.inspect_err(|_| matcher.entry_of[at] = Some(index));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the other files that have content: originals before their possible copies.
+    fn unmatched(&mut self) -> io::Result<Vec<usize>> {
+        let mut unmatched = Vec::new();
+        for index in 0..self.entries.len() {
+            if self.entries[index].is_held() || self.entries[index].version.size == 0 {
+                continue;
+            }
+            self.attempt(index, |matcher, index| {
+                // A copy that is finished now may lack the last lines of its original. Measured after the
+                // original, it is either complete, or will have all of them.
+                matcher.entries[index].refresh();
+                let entry = &matcher.entries[index];
+                if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
+                    return matcher.leave_out(index, None);
+                }
+                let length = entry.fingerprint()?.length;
+                entry.start()?;
+                let is_rotated = matcher.rules.selector.naming(&entry.name).is_some();
+                let order = (!matcher.is_live(entry), Reverse(length), is_rotated, entry.id.created);
+                unmatched.extend((length > 0).then_some((order, index)));
+                Ok(())
+            })?;
+        }
+        unmatched.sort_unstable();
+        Ok(unmatched.into_iter().map(|(_, index)| index).collect())
+    }
+
+    /// Whether a file has the name and the published events of known content, though not its bytes.
+    fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
+        if known.is_left_out || known.is_replaced || known.name != entry.name && known.origin != entry.name {
+            return Ok(false);
+        }
+        match known.published_checksum {
+            Some(events) if events.0 == known.published => {
+                has_events(entry, options(self.rules.input, known), events)
+            }
+            Some(_) => Ok(false),
+            // The first release stored nothing to check a correction by.
+            None => Ok(known.is_invalid && known.fingerprint.is_none()),
+        }
+    }
+
+    /// Matches a file in which an error was corrected. The editor may have kept the original as a backup.
+    fn match_correction(&mut self, index: usize) -> io::Result<()> {
+        for at in 0..self.all.files.len() {
+            let (known, backup) = (&self.all.files[at], self.entry_of[at]);
+            let is_rotated =
+                backup.is_some_and(|it| self.rules.selector.naming(&self.entries[it].name).is_some());
+            if known.is_invalid
+                && known.published > 0
+                && !is_rotated
+                && self.is_rewritten(known, &self.entries[index])?
+            {
+                self.restart(at, index)?;
+                return backup.map_or(Ok(()), |backup| self.leave_out(backup, None));
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues content that has lost its file in the longest copy that an earlier scan has found.
+    fn hand_over_to_copies(&mut self, unmatched: &[usize]) -> io::Result<()> {
+        for at in 0..self.entry_of.len() {
+            let known = &self.all.files[at];
+            if self.entry_of[at].is_some() || known.is_gone || known.is_left_out {
+                continue;
+            }
+            let copies =
+                self.all.files.iter().zip(&self.entry_of).filter(|(it, _)| it.copy_of == Some(known.number));
+            let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, (*index)?)));
+            let Some((length, number, index)) = copies.max() else { continue };
+            // A newer file may have more of it.
+            let has_more = |it: &usize| {
+                let entry = &self.entries[*it];
+                known.is_continued_by(entry).unwrap_or(false)
+                    && (length < known.length()
+                        || !self.is_live(entry) && self.entries[index].is_prefix_of(entry).unwrap_or(false))
+            };
+            if unmatched.iter().any(has_more) || length < known.length() && length <= known.consumed() {
+                continue;
+            }
+            if length < known.length() {
+                let (name, lost) = (&known.name, known.length() - length);
+                self.result
+                    .skipped
+                    .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
+            }
+            self.dropped.push(number);
+            self.known_of[index] = None;
+            self.attempt(index, |matcher, index| matcher.assign(at, index))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the known content that no file has yet, the longest first.
+    fn missing(&self) -> Vec<usize> {
+        let is_missing =
+            |at: &usize| self.entry_of[*at].is_none() && !self.dropped.contains(&self.all.files[*at].number);
+        let mut missing: Vec<_> = (0..self.entry_of.len()).filter(is_missing).collect();
+        missing.sort_by_key(|at| {
+            (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
+        });
+        missing
+    }
+
+    fn match_by_content(&mut self, index: usize, unmatched: &[usize]) -> io::Result<()> {
+        let entry = self.entries[index].clone();
+        let (fingerprint, is_live, mut missing) =
+            (entry.fingerprint()?, self.is_live(&entry), self.missing());
+        if is_live {
+            // It can only be a new version of the file that had its name, unless that was rotated.
+            missing.retain(|at| {
+                let known = &self.all.files[*at];
+                let has_it = |it: &usize| {
+                    *it != index
+                        && self.known_of[*it].is_none()
+                        && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
+                };
+                known.name == entry.name
+                    && !known.is_replaced
+                    && !known.is_left_out
+                    && !unmatched.iter().any(has_it)
+            });
+        }
+        let continued = find(&missing, |at| {
+            let known = &self.all.files[at];
+            // What isn't read must not hide what follows it.
+            let may_grow =
+                !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
+            let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
+            Ok((may_grow || is_unmeasured || known.length() == fingerprint.length)
+                && known.is_continued_by(&entry)?)
+        })?;
+        if let Some(at) = continued.filter(|at| self.all.files[*at].length() == fingerprint.length) {
+            return self.assign(at, index);
+        }
+        if !is_live && let Some(original) = self.find_original(index)? {
+            return self.add_copy(index, original);
+        }
+        if let Some(at) = continued {
+            return self.assign(at, index);
+        }
+        missing.retain(|at| !self.all.files[*at].is_left_out);
+        let is_rewritten = |at: usize| {
+            let known = &self.all.files[at];
+            Ok(known.name == entry.name
+                && (known.published > 0 || known.is_invalid)
+                && self.is_rewritten(known, &entry)?)
+        };
+        if let Some(at) = find(&missing, is_rewritten)? {
+            return self.restart(at, index);
+        }
+        for known in missing.iter().map(|at| &self.all.files[*at]).filter(|known| !known.is_gone) {
+            let is_shorter = fingerprint.length < known.length();
+            let is_alike = known.fingerprint.is_some_and(|it| it.begins_like(&fingerprint));
+            if !is_shorter {
+                continue;
+            }
+            if known.name == entry.name && matches!(entry.role, Role::Named) {
+                if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
+                    self.postponed.push(index);
+                    return Ok(());
+                }
+            } else if is_alike && !matches!(entry.role, Role::Named) && known.is_read() {
+                // The last lines were written after the file was compressed.
+                return self.leave_out(index, Some(known.number));
+            }
+        }
+        if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
+            return self.leave_out(index, None);
+        }
+        for known in self.all.files.iter_mut().filter(|known| known.name == entry.name) {
+            known.is_replaced = true;
+        }
+        let at = self.all.add(&entry);
+        self.entry_of.push(None);
+        self.assign(at, index)
+    }
+
+    /// Returns the entry of which this one is a copy.
+    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
+        let entry = &self.entries[index];
+        let is_decided = |it: &usize| {
+            self.known_of[*it].is_some() || self.entries[*it].is_held() || self.postponed.contains(it)
+        };
+        let mut others: Vec<_> = (0..self.entries.len()).filter(is_decided).collect();
+        others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
+        find(&others, |other| {
+            let other = &self.entries[other];
+            match entry.is_prefix_of(other) {
+                // A copy isn't older than the live file that it was made of.
+                Ok(true) => Ok(entry.id.created.is_none()
+                    || entry.id.created >= other.id.created
+                    || !self.is_live(other)),
+                Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
+                _ => Ok(false),
+            }
+        })
+    }
+
+    fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
+        let (entry, other) = (&self.entries[index], &self.entries[original]);
+        let by_inode = || self.all.files.iter().rfind(|known| known.id == other.id && other.is_held());
+        let Some(known) = self.known_of[original].map(|at| &self.all.files[at]).or_else(by_inode) else {
+            self.postponed.push(index);
+            return Ok(());
+        };
+        let is_by_hand = matches!(entry.role, Role::Named) && without_suffix(&entry.name) == entry.name;
+        if is_by_hand && !self.is_live(other) && known.length() == entry.fingerprint()?.length {
+            let (copy, original) = (entry.path.display(), &other.name);
+            self.result.skipped.push(format!("{copy} has the same content as {original}, and isn't read"));
+        }
+        self.leave_out(index, Some(known.copy_of.unwrap_or(known.number)))
+    }
+
+    fn leave_out(&mut self, index: usize, copy_of: Option<u64>) -> io::Result<()> {
+        let at = self.all.add(&self.entries[index]);
+        (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
+        self.link(at, index);
+        match self.assign(at, index) {
+            // It isn't needed, and its inode will do to recognize it.
+            Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn finish(mut self) -> Matches {
+        self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
+        let postponed: Vec<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
+        for (known, entry) in self.all.files.iter_mut().zip(&self.entry_of) {
+            if entry.is_none() && !known.is_gone {
+                let since = known.missing_since.get_or_insert_with(Instant::now);
+                known.is_gone =
+                    !self.rules.waits || since.elapsed() >= SETTLE_TIME && !postponed.contains(&&known.name);
+                known.is_replaced |=
+                    known.is_gone && self.entries.iter().any(|it| it.name == known.name && !it.is_held());
+                self.result.has_changed |= known.is_gone;
+            }
+        }
+        self.all.files.retain(|known| !self.dropped.contains(&known.number));
+        self.all.forget();
+        self.result
+    }
+}
+
+fn is_settling(known: &Known) -> bool {
+    known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
+}
+
+fn find(among: &[usize], mut is_it: impl FnMut(usize) -> io::Result<bool>) -> io::Result<Option<usize>> {
+    among.iter().find_map(|it| is_it(*it).map(|is_it| is_it.then_some(*it)).transpose()).transpose()
+}

@@ -1,0 +1,170 @@
+//! Keeps what is known about an input's files in step with the file system.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::entry::{Cache, Entry, FileId, Role, Version};
+use super::known::{AllKnown, Known};
+use super::listing::{Listing, Selector, Unreadable, without_suffix};
+use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
+
+/// How often to search for archives while no file is missing.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a scan is repeated because files came or went. In a busy directory, they always do.
+const MAX_RETRIES: u32 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Scanner {
+    /// What the last scan has read of each file, and since when the file has this version.
+    caches: HashMap<FileId, (Version, Instant, Arc<Cache>)>,
+    searched: Option<Instant>,
+    retries: u32,
+}
+
+/// A consistent view of the files.
+#[derive(Debug)]
+pub(super) struct Scan {
+    pub(super) known: AllKnown,
+    pub(super) entries: Vec<Entry>,
+    pub(super) unreadable: Vec<Unreadable>,
+    pub(super) matches: Matches,
+}
+
+impl Scanner {
+    /// `held` has the open files. Returns `None` if files were renamed or truncated during the scan.
+    pub(super) fn scan(
+        &mut self,
+        before: &AllKnown,
+        held: &[Entry],
+        rules: &Rules<'_>,
+    ) -> Result<Option<Scan>, String> {
+        let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
+        let mut known = before.clone();
+        if rules.is_first || !self.find_archives(&mut known, &scan, rules.selector) {
+            return Ok(Some(scan));
+        }
+        let mut scan = self.scan_once(known, held, rules)?;
+        match &mut scan {
+            Some(scan) => scan.matches.has_changed = true,
+            None => self.searched = None,
+        }
+        Ok(scan)
+    }
+
+    fn scan_once(
+        &mut self,
+        mut known: AllKnown,
+        held: &[Entry],
+        rules: &Rules<'_>,
+    ) -> Result<Option<Scan>, String> {
+        let names = |entries: &[Entry]| entries.iter().map(|it| (it.path.clone(), it.id)).collect::<Vec<_>>();
+        let Listing { mut entries, mut unreadable } = rules.selector.list(&known.archives)?;
+        let listed = names(&entries);
+        entries.extend(held.iter().filter(|held| !listed.iter().any(|(_, id)| *id == held.id)).cloned());
+        let mut caches = HashMap::new();
+        entries.retain_mut(|entry| {
+            let cached = self.caches.get(&entry.id);
+            let unchanged = cached.filter(|(version, ..)| *version == entry.version).cloned();
+            // An archive that is still being written isn't decompressed again until it stops growing.
+            let is_growing = unchanged.is_none() && cached.is_some_and(|(.., cache)| cache.is_damaged());
+            let cached = unchanged.unwrap_or_else(|| (entry.version, Instant::now(), Arc::default()));
+            entry.cache = Arc::clone(&cached.2);
+            caches.insert(entry.id, cached);
+            !is_growing
+        });
+        self.caches = caches;
+        let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
+        if matches.has_changed {
+            let now = rules.selector.list(&known.archives)?.entries;
+            let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
+            let taken = matches.numbers.iter().enumerate();
+            let taken =
+                taken.filter_map(|(index, number)| Some((index, known.get((*number)?)?.fingerprint?)));
+            let was_truncated = taken.chain(matches.evidence.iter().copied()).any(|(index, fingerprint)| {
+                let entry = &entries[index];
+                versions.get(&entry.id).is_some_and(|version| *version != entry.version)
+                    && entry.open().and_then(|it| it.starts_with(&fingerprint)).is_ok_and(|has_it| !has_it)
+            });
+            if was_truncated || self.retries < MAX_RETRIES && names(&now) != listed {
+                self.retries += 1;
+                return Ok(None);
+            }
+        }
+        self.retries = 0;
+        for (index, error) in matches.errors.drain(..) {
+            let entry = &entries[index];
+            let is_new =
+                self.caches.get(&entry.id).is_some_and(|(_, since, _)| since.elapsed() < SETTLE_TIME);
+            if !(rules.waits && is_new && entry.cache.is_damaged()) {
+                unreadable.push(Unreadable {
+                    path: entry.path.clone(),
+                    reason: error.to_string(),
+                    is_file: true,
+                });
+            }
+        }
+        Ok(Some(Scan { known, entries, unreadable, matches }))
+    }
+
+    /// Adds the archives to which files of the input were rotated. Returns whether there are any.
+    fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
+        let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
+        let listed: HashMap<_, _> =
+            listed.filter_map(|(entry, number)| Some(((*number)?, entry.id))).collect();
+        // A file with another inode may only look like the one that was rotated away.
+        let has_left = |it: &&Known| listed.get(&it.number).is_none_or(|id| !id.is_same(&it.id));
+        let missing = before.files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
+        // With the directory in which each was found. The search begins with the most likely ones.
+        let mut missing: Vec<(_, Option<PathBuf>)> = missing.map(|known| (known, None)).collect();
+        if missing.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
+            return false;
+        }
+        self.searched = Some(Instant::now());
+        let count = before.archives.len();
+        for (mut archive, is_obvious, entry) in selector.search(&before.archives) {
+            archive.since = archive.since.max(before.since);
+            let mut is_proven = is_obvious && entry.version.modified > before.since;
+            for (known, found) in &mut missing {
+                // Another program's file may begin alike, but wasn't created after ours was last written.
+                let is_later = entry.id.created.unwrap_or(entry.version.modified) >= known.version.modified;
+                if (entry.id.is_same(&known.id)
+                    || is_later && !selector.is_foreign(&archive.directory, &known.origin))
+                    && found.as_ref().is_none_or(|found| *found == archive.directory)
+                    && known.is_continued_by(&entry).unwrap_or(false)
+                {
+                    (is_proven, *found) = (true, Some(archive.directory.clone()));
+                }
+            }
+            if is_proven {
+                match before
+                    .archives
+                    .iter_mut()
+                    .find(|it| it.directory == archive.directory && it.naming == archive.naming)
+                {
+                    Some(found) => found.since = found.since.min(archive.since),
+                    None => before.archives.push(archive),
+                }
+            }
+        }
+        before.archives.len() > count
+    }
+}
+
+impl Scan {
+    /// Returns the files with their numbers, in the order in which they were written.
+    pub(super) fn in_order(&self) -> Vec<(u64, &Entry)> {
+        let files = self.matches.numbers.iter().zip(&self.entries);
+        let mut files: Vec<_> = files.filter_map(|(number, entry)| Some(((*number)?, entry))).collect();
+        // Within a tick of the clock, `app.log.2` is older than `app.log.1`, and `day-1` than `day-2`.
+        files.sort_by(|(_, one), (_, other)| {
+            let key = |entry: &Entry| (matches!(entry.role, Role::Named), entry.version.modified);
+            let names = (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name));
+            let is_numbered = without_suffix(&one.name) == without_suffix(&other.name);
+            key(one).cmp(&key(other)).then(if is_numbered { names.reverse() } else { names })
+        });
+        files
+    }
+}

@@ -1,0 +1,148 @@
+//! Reads one file from where it was left.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use disruptor_api::FileInput;
+use disruptor_decode::{Decoder, Options};
+
+use super::content::Content;
+use super::entry::{Entry, Role};
+use super::known::Known;
+use crate::inputs::feed::{Feed, Stop};
+use crate::inputs::reading::{self, CHUNK_BYTES, Reading, checksum};
+
+/// A file that is being read.
+#[derive(Debug)]
+pub(super) struct Tail {
+    pub(super) reading: Reading,
+    path: PathBuf,
+    /// Stays open, so that lines can be read after the file was moved away or deleted.
+    pub(super) file: Option<Arc<File>>,
+    /// The number of bytes that the decoder has.
+    pub(super) offset: u64,
+    pub(super) changed: Instant,
+    /// Whether the last byte was a line feed.
+    pub(super) ends_with_line: bool,
+    /// The line on which an incomplete row or value begins, and since when it is incomplete.
+    unclosed: Option<(u64, Instant)>,
+}
+
+impl Tail {
+    /// Restores the decoder to the stored position.
+    pub(super) fn new(
+        mut reading: Reading,
+        options: Options,
+        known: &Known,
+        entry: &Entry,
+        content: &Content,
+    ) -> Result<Self, Stop> {
+        if let Some(checksum) = known.checksum.filter(|_| known.offset >= known.replay && known.offset > 0) {
+            (reading.decoder, reading.checksum) = (Decoder::resume(options, known.lines), checksum);
+        } else if known.consumed() > 0 {
+            let mut reader = content.reader(0).map_err(unreadable(entry))?.take(known.consumed());
+            while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
+                reading.decoder.push(chunk);
+                reading.discard()?;
+            }
+            reading.decoder.flush();
+            reading.discard()?;
+        }
+        (reading.events, reading.published) = (known.events, known.published);
+        let (path, offset) = (entry.path.clone(), known.consumed());
+        Ok(Self {
+            reading,
+            path,
+            file: None,
+            offset,
+            changed: Instant::now(),
+            ends_with_line: false,
+            unclosed: None,
+        })
+    }
+
+    /// Returns the open file as a part of a scan.
+    pub(super) fn held(&self) -> Option<Entry> {
+        let (file, metadata) = (Arc::clone(self.file.as_ref()?), self.file.as_ref()?.metadata().ok()?);
+        Some(Entry::new(self.path.clone(), Role::Held { file, is_deleted: metadata.nlink() == 0 }, &metadata))
+    }
+
+    /// Returns the line of a quote or bracket that holds up later lines, and for how long it has.
+    pub(super) fn unclosed(&self) -> Option<(u64, Duration)> {
+        self.unclosed.map(|(line, since)| (line, since.elapsed()))
+    }
+
+    /// Records the file's new name.
+    pub(super) fn follow(&mut self, entry: &Entry) {
+        if self.path != entry.path {
+            (self.path, self.reading.name) = (entry.path.clone(), entry.path.display().to_string());
+        }
+    }
+
+    /// Publishes the decoder's events, and records the position.
+    pub(super) fn publish(&mut self, known: &mut Known, feed: &mut Feed) -> Result<(), Stop> {
+        let result = self.reading.publish(feed);
+        let Reading { decoder, events, published, checksum, .. } = &self.reading;
+        let since = |line| self.unclosed.filter(|it| it.0 == line).unwrap_or_else(|| (line, Instant::now()));
+        self.unclosed = decoder.unclosed_line().map(since);
+        known.published = *published;
+        if events == published {
+            known.published_checksum = Some((*published, *checksum));
+        }
+        result?;
+        (known.offset, known.lines, known.replay) = match decoder.checkpoint() {
+            Some((unfinished, lines)) => (self.offset - unfinished as u64, lines, 0),
+            None if decoder.is_settled() => (0, 0, self.offset),
+            None => return Ok(()),
+        };
+        (known.events, known.checksum) = (*events, Some(*checksum));
+        known.size = if known.is_read() { known.version.size } else { known.offset };
+        Ok(())
+    }
+}
+
+/// Returns how to decode a file. Rotation may have changed the extension that it had at first.
+pub(super) fn options(input: &FileInput, known: &Known) -> Options {
+    reading::options(input.form, &input.csv, &known.origin)
+}
+
+/// Returns whether the first events of a file have this number and checksum.
+pub(super) fn has_events(
+    entry: &Entry,
+    options: Options,
+    (mut count, expected): (u64, u32),
+) -> io::Result<bool> {
+    let (mut reader, mut decoder, mut sum) = (entry.open()?.reader(0)?, Decoder::new(options), 0);
+    let mut has_ended = false;
+    while count > 0 && !has_ended {
+        match read_chunk(&mut reader)? {
+            Some(chunk) => decoder.push(chunk),
+            None => {
+                decoder.finish();
+                has_ended = true;
+            }
+        }
+        for events in decoder.by_ref().flatten() {
+            let taken = count.min(events.len() as u64);
+            sum = checksum(sum, events.iter().take(taken as usize));
+            count -= taken;
+        }
+    }
+    Ok(count == 0 && sum == expected)
+}
+
+pub(super) fn read_chunk(reader: &mut impl Read) -> io::Result<Option<Bytes>> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    reader.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    chunk.shrink_to_fit();
+    Ok((!chunk.is_empty()).then(|| chunk.into()))
+}
+
+pub(super) fn unreadable(entry: &Entry) -> impl Fn(io::Error) -> Stop {
+    |error| Stop::Error(format!("cannot read {}: {error}", entry.path.display()))
+}

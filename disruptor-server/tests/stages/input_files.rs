@@ -1,0 +1,208 @@
+//! File inputs with files that are odd, edited, or were read by an earlier release. The CLI's tests have a
+//! model of rotation.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use disruptor_server::api::InputStatus;
+use disruptor_server::pipeline::Pipeline;
+use progress::{Patience, within};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tempfile::TempDir;
+
+use crate::create;
+use crate::inputs::{append, events, reading};
+
+/// A directory `logs`, and a pipeline that reads from it.
+struct Rig {
+    pipeline: Option<Pipeline>,
+    scratch: TempDir,
+}
+
+impl Rig {
+    fn new() -> Self {
+        let rig = Self { pipeline: None, scratch: tempfile::tempdir().expect("a directory") };
+        fs::create_dir(rig.path("")).expect("created");
+        rig
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.scratch.path().canonicalize().expect("it exists").join("logs").join(name)
+    }
+
+    fn append(&self, name: &str, text: &str) {
+        append(&self.path(name), text);
+    }
+
+    fn shell(&self, script: &str) {
+        let status = Command::new("sh").args(["-ec", script]).current_dir(self.path("")).status();
+        assert!(status.expect("a shell").success(), "{script}");
+    }
+
+    fn start(&mut self, name: &str, options: &str) {
+        let text = format!(
+            "name: a\ninputs: {{log: {{file: {{path: '{}', {options}}}}}}}",
+            self.path(name).display()
+        );
+        self.pipeline = Some(create(&self.scratch.path().join("a"), &text, &reading(&self.path(""))));
+    }
+
+    /// Runs something while the pipeline is closed.
+    fn while_down(&mut self, change: impl FnOnce(&Self)) {
+        self.pipeline = None;
+        change(self);
+        let mut patience = Patience::default();
+        while self.pipeline.is_none() {
+            let opened = Pipeline::open(&self.scratch.path().join("a"), &reading(&self.path("")));
+            self.pipeline = opened.inspect_err(|error| patience.check(&format!("{error:?}"))).ok();
+        }
+    }
+
+    /// The last event must be one that is published after any duplicate would be.
+    #[track_caller]
+    fn expect(&self, expected: &[&str]) {
+        assert_eq!(events(self.pipeline.as_ref().expect("it runs"), expected.len()), expected);
+    }
+
+    #[track_caller]
+    fn status(&self, is_ready: impl Fn(&InputStatus) -> bool) -> InputStatus {
+        let mut patience = Patience::default();
+        loop {
+            let status = self.pipeline.as_ref().expect("it runs").report().inputs.remove(0);
+            if is_ready(&status) {
+                return status;
+            }
+            patience.check(&format!("{status:?}"));
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+#[test]
+fn files_that_cannot_be_read_are_reported_and_block_no_other() {
+    within("files that can't be read are reported, and block no other", || {
+        let mut rig = Rig::new();
+        rig.shell("mkfifo a.fifo; mkdir a.dir; ln -s a.loop a.loop; seq 9999 | gzip | head -c 999 > a.gz");
+        fs::write(rig.path("a.xz"), b"\xfd7zXZ\0").expect("written");
+        rig.append("a.csv", "item,count\n\"nut,1\nbolt,2\n");
+        rig.append("a.bad", "oops\n");
+        rig.append("a.log", "1\n");
+        rig.start("a.*", "");
+        let status = rig.status(|status| status.problems.len() == 7);
+        for cause in [
+            "a.fifo: it is a named pipe",
+            "a.dir: it is a directory",
+            "a.loop: Too many levels",
+            "a.gz: the archive is damaged",
+            "a.xz: this is xz data",
+            "a.csv: line 2: a quote or bracket isn't closed",
+            "a.bad: line 1, column 1: this isn't JSON",
+        ] {
+            assert!(status.problems.iter().any(|it| it.contains(cause)), "{cause}: {status:?}");
+        }
+        rig.append("a.log", "2\n");
+        rig.expect(&["1", "2"]);
+        rig.shell("rm -r a.fifo a.dir a.loop a.xz a.csv a.bad; echo 3 | gzip > a.gz");
+        rig.expect(&["1", "2", "3"]);
+        rig.status(|status| status.problems.is_empty() && status.state == "running");
+    });
+}
+
+#[test]
+fn skipped_lines_are_counted() {
+    within("skipped lines are counted", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "[info] starting\n1\n{\n2\n");
+        rig.start("a.log", "skip_errors: true");
+        rig.expect(&["1", "2"]);
+        assert_eq!(rig.status(|_| true).skipped, 2);
+    });
+}
+
+#[test]
+fn file_with_an_error_resumes_when_it_is_corrected_and_restarts_when_it_is_emptied() {
+    within("a file with an error resumes or restarts", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\nx\n3\ny\n");
+        rig.start("a*", "");
+        let is_waiting_at =
+            |line| move |it: &InputStatus| it.state == "waiting" && it.problems[0].contains(line);
+        rig.status(is_waiting_at("line 2"));
+        // The editor keeps a backup, and changes every line end.
+        rig.shell(r"printf '1\r\n2\r\n3\r\ny\r\n' > new; ln a.log a.log.bak; mv new a.log");
+        rig.status(is_waiting_at("line 4"));
+        rig.shell("seq 5 9 > a.log");
+        rig.expect(&["1", "2", "3", "5", "6", "7", "8", "9"]);
+        assert_eq!(rig.status(|status| status.skipped > 0 && status.state == "running").skipped, 1);
+    });
+}
+
+#[test]
+fn export_that_is_written_again_adds_only_its_new_events() {
+    within("an export that is written again adds only its new events", || {
+        let mut rig = Rig::new();
+        rig.shell("echo '[1,2]' > a.json");
+        rig.start("a.json", "");
+        rig.expect(&["1", "2"]);
+        rig.shell("echo '[1,2,3]' > new; mv new a.json");
+        rig.expect(&["1", "2", "3"]);
+    });
+}
+
+#[test]
+fn rotated_file_with_the_same_lines_hides_nothing() {
+    within("a rotated file with the same lines hides nothing", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "ping\n");
+        rig.start("a.log", "format: text");
+        rig.expect(&["ping"]);
+        rig.while_down(|rig| rig.shell("gzip < a.log > a-2026-01-02.log.gz; rm a.log; echo ping > a.log"));
+        rig.expect(&["ping", "ping"]);
+        rig.shell("mv a.log a.log.1; printf 'ping\nend\n' > a.log");
+        rig.expect(&["ping", "ping", "ping", "end"]);
+    });
+}
+
+#[test]
+fn copy_that_lacks_the_last_lines_is_not_read_again() {
+    within("a copy that lacks the last lines isn't read again", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\n");
+        rig.start("a.log", "");
+        rig.expect(&["1"]);
+        rig.shell("cp a.log a.log.1; echo 2 >> a.log");
+        rig.expect(&["1", "2"]);
+        rig.while_down(|rig| rig.shell("echo 3 > a.log; gzip a.log.1"));
+        rig.expect(&["1", "2", "3"]);
+        rig.status(|status| status.last_error.as_ref().is_some_and(|it| it.starts_with("a.log was")));
+    });
+}
+
+#[test]
+fn positions_of_the_first_release_are_resumed() {
+    // It stored an offset for lines, and for a table only the size at which it was read.
+    for (name, text, offset, more, new) in
+        [("a.log", "1\n2\n", 4, "3\n", "3"), ("a.csv", "n\n1\nx\n", 0, "3\n", r#"{"n":3}"#)]
+    {
+        within("positions of the first release are resumed", move || {
+            let mut rig = Rig::new();
+            rig.start(name, "");
+            rig.while_down(|rig| {
+                let sha256: String = Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect();
+                let file = json!({
+                    "number": 0, "name": name, "device": 1, "inode": 1, "head": [text.len(), sha256],
+                    "offset": offset, "lines": offset / 2, "events": offset / 2, "published": 2,
+                    "size": text.len(), "is_left_out": false, "is_wrong": false, "is_gone": false,
+                });
+                let stored = json!({"sequence": 0, "next": 1, "files": [file]}).to_string();
+                fs::create_dir_all(rig.scratch.path().join("a/inputs")).expect("created");
+                fs::write(rig.scratch.path().join("a/inputs/log.json"), stored).expect("written");
+                rig.append(name, &[text, more].concat());
+            });
+            rig.expect(&[new]);
+        });
+    }
+}
