@@ -1,44 +1,31 @@
 //! Text as people save it: with a byte order mark, in UTF-16, or with the line ends of another system.
 
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
 use super::{ConfigError, Problem};
 
 /// Returns the text with `\n` as its only line end.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
-    let text = match bytes {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => utf8(rest)?,
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+    let (encoding, bom) = match bytes {
         // The text begins with an ASCII character, so a zero beside it means UTF-16.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes)?,
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
+        [1..=255, 0, ..] => (UTF_16LE, 0),
+        [0, 1..=255, ..] => (UTF_16BE, 0),
+        _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
     };
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom..]);
+    let text = text
+        .ok_or_else(|| invalid(&bytes[bom..], encoding).help("save the file with the encoding UTF-8"))?
+        .into_owned();
     Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text })
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, ConfigError> {
-    match str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => {
-            let at = error.valid_up_to();
-            let before = str::from_utf8(&bytes[..at]).unwrap_or_default();
-            let (line, column) = place(before, before.len());
-            let text = format!("the byte {:#04x} is not valid UTF-8", bytes[at]);
-            let problem = Problem { line: Some(line), column: Some(column), ..Problem::new(text) };
-            Err(problem.help("save the file with the encoding UTF-8").into())
-        }
-    }
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, ConfigError> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    let text = String::from_utf16(&units.iter().map(|bytes| unit(*bytes)).collect::<Vec<_>>());
-    match text {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(Problem::new("the text is neither UTF-8 nor whole UTF-16")
-            .help("save the file with the encoding UTF-8")
-            .into()),
-    }
+fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
+    let Some(chunk) = bytes.utf8_chunks().next().filter(|_| encoding == UTF_8) else {
+        return Problem::new("the text is neither UTF-8 nor whole UTF-16");
+    };
+    let (line, column) = place(chunk.valid(), chunk.valid().len());
+    let text = format!("the byte {:#04x} is not valid UTF-8", chunk.invalid()[0]);
+    Problem { line: Some(line), column: Some(column), ..Problem::new(text) }
 }
 
 /// Returns the last character boundary up to this byte.
@@ -109,6 +96,8 @@ pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
     use super::*;
 
     #[test]
