@@ -4,11 +4,11 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::charset::Charset;
 use crate::check::{is_value, skip_space};
-use crate::error::{Error, Location};
+use crate::error::{Error, ErrorKind, Location};
 use crate::events::Events;
 use crate::lines::{End, Lines, is_closed};
 use crate::options::{Format, Options};
-use crate::table::{Table, looks_like_header};
+use crate::table::{BATCH_FACTOR, Table, looks_like_header};
 use crate::values::{Values, is_unfinished};
 
 /// How much of a first line decides the layout. An array may have all its events on that line.
@@ -227,7 +227,7 @@ impl Iterator for Decoder {
                 Layout::Unknown(_) | Layout::Failed => Default::default(),
             };
             self.text.advance(step.consumed);
-            self.is_starved = step.error.is_none();
+            self.is_starved = step.error.is_none() && !step.is_full;
             self.error = step.error;
             if let Some(events) = step.events {
                 return Some(Ok(events));
@@ -241,10 +241,14 @@ impl Iterator for Decoder {
 /// # Errors
 /// Returns the first [`Error`] in it.
 pub fn decode(text: Bytes, options: Options) -> Result<Events, Error> {
+    let max_bytes = options.max_event_bytes.saturating_mul(BATCH_FACTOR);
     let mut decoder = Decoder::new(options);
     decoder.push(text);
     decoder.finish();
-    // Only an error ends a batch before the end of the text.
     let events = decoder.next().unwrap_or_else(|| Ok(Events::new(Bytes::new(), Vec::new(), true)))?;
-    decoder.next().transpose().map(|_| events)
+    if decoder.next().transpose()?.is_some() {
+        let text = format!("as JSON, the table has more than {max_bytes} bytes");
+        return Err(Error::new(ErrorKind::TooLarge, text).help("split it, or use `disruptor event batch`"));
+    }
+    Ok(events)
 }

@@ -16,6 +16,8 @@ pub(crate) struct Step {
     pub(crate) events: Option<Events>,
     /// What is wrong after the events.
     pub(crate) error: Option<Error>,
+    /// Whether it has stopped early, to limit the size of the events.
+    pub(crate) is_full: bool,
 }
 
 /// How complete a text is.
@@ -110,7 +112,7 @@ impl Lines {
             }
         }
         let events = (!ranges.is_empty()).then(|| Events::new(text.clone(), ranges, self.is_json));
-        Step { consumed: at, events, error }
+        Step { consumed: at, events, error, is_full: false }
     }
 
     fn is_closed(&self, line: &[u8]) -> bool {

@@ -83,7 +83,7 @@ impl Values {
         }
         self.at.advance(&text[..consumed]);
         let events = (!ranges.is_empty()).then(|| Events::json(text.slice(..consumed), ranges));
-        Step { consumed, events, error }
+        Step { consumed, events, error, is_full: false }
     }
 }
 

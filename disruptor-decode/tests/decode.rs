@@ -267,6 +267,15 @@ fn malformed_rows_are_refused_and_swallow_no_others() {
 }
 
 #[test]
+fn table_that_expands_a_lot_comes_in_batches_or_is_refused() {
+    let mut small = Options::new(Format::Csv);
+    small.max_event_bytes = 8;
+    let table = format!("longname\n{}", "1\n".repeat(100));
+    check_with(&small, &table, &[r#"{"longname":1}"#; 100]);
+    assert!(decode(table.into(), small).expect_err("too large").text.contains("more than 128 bytes"));
+}
+
+#[test]
 fn file_names_promise_formats() {
     for name in ["a.csv", "A.TSV", "a.csv.1", "a.csv-20260102.gz", "a.2.csv.zst", "a.csv.2026-01-02"] {
         assert_eq!(Format::of_file(name), Some(Format::Csv), "{name}");

@@ -9,7 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use disruptor_engine::Start;
 use disruptor_server::Local;
-use disruptor_server::pipeline::{InputState, Pipeline, Reader, StageDefinition};
+use disruptor_server::api::{InputState, StageDefinition};
+use disruptor_server::pipeline::{Pipeline, Reader};
 
 use crate::failure::{Code, Failure};
 use crate::output::{count, plain};
@@ -30,9 +31,9 @@ const SHOWN: u64 = 10;
   tail -F gateway.log | disruptor run orders.toml --after check > checked.ndjson
 
 The file is the definition of a pipeline, or a configuration as for `serve`. Without inputs in it, the first
-pipeline reads the standard input: JSON, packed or not. If no stage writes events anywhere, those that have
+pipeline reads the standard input: JSON, compressed or not. If no stage writes events anywhere, those that have
 passed the last stage are printed. The command ends when everything has passed, with exit code 1 if a stage
-gave up on events, and 2 if the input has a mistake.")]
+gave up on events, and 2 if the input has an error.")]
 pub(crate) struct Run {
     /// The file, in TOML, YAML or JSON
     file: PathBuf,
@@ -67,12 +68,15 @@ impl Run {
         }
         printer.print()?;
         let dead = report_dead(local.pipelines(), scratch.is_some())?;
-        let inputs = local.pipelines().iter().flat_map(|pipeline| pipeline.status().inputs);
-        if let Some(failed) = inputs.into_iter().find(|input| input.state == InputState::Failed) {
+        let inputs: Vec<_> = local.pipelines().iter().flat_map(|pipeline| pipeline.report().inputs).collect();
+        for input in inputs.iter().filter(|input| input.skipped > 0) {
+            anstream::eprintln!("the input `{}` has skipped {}", input.name, count(input.skipped, "item"));
+        }
+        if let Some(failed) = inputs.into_iter().find(|input| input.state() == InputState::Failed) {
             let text = failed.last_error.unwrap_or_else(|| format!("the input `{}` has failed", failed.name));
             return Err(Failure::usage(text));
         }
-        let events: u64 = local.pipelines().iter().map(|pipeline| pipeline.status().events).sum();
+        let events: u64 = local.pipelines().iter().map(|pipeline| pipeline.report().events).sum();
         if is_interrupted {
             let failure = Failure::new(Code::Failed, format!("stopped after {}", count(events, "event")));
             return Err(failure.help("with `--data DIR`, the next run continues here"));
@@ -94,9 +98,9 @@ fn no_directory(error: io::Error) -> Failure {
 /// Shows what stages and inputs wait for, once each.
 fn warn(pipelines: &[Pipeline], shown: &mut BTreeMap<String, String>) {
     for pipeline in pipelines {
-        let status = pipeline.status();
+        let status = pipeline.report();
         let stages = status.stages.into_iter().map(|stage| (stage.name, stage.last_error));
-        let inputs = status.inputs.into_iter().filter(|input| input.state != InputState::Failed);
+        let inputs = status.inputs.into_iter().filter(|input| input.state() != InputState::Failed);
         for (name, error) in stages.chain(inputs.map(|input| (input.name, input.last_error))) {
             let Some(error) = error else { continue };
             let place = format!("{}/{name}", status.name);
@@ -117,12 +121,12 @@ struct Printer {
 
 impl Printer {
     fn new(pipeline: &Pipeline, after: Option<&str>) -> Result<Self, Failure> {
-        let stages = &pipeline.definition().stages;
+        let stages = &pipeline.spec().stages;
         let is_quiet =
             |stage: &StageDefinition| matches!(stage, StageDefinition::Filter(_) | StageDefinition::Map(_));
         let names = pipeline.stage_names();
         if let Some(wrong) = after.filter(|stage| !names.iter().any(|name| name == stage)) {
-            let text = format!("the pipeline `{}` has no stage `{wrong}`", pipeline.definition().name);
+            let text = format!("the pipeline `{}` has no stage `{wrong}`", pipeline.spec().name);
             return Err(Failure::usage(text).help(format!("choose from `{}`", names.join("`, `"))));
         }
         let topology = pipeline.topology();
@@ -163,7 +167,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
     let mut found = 0;
     for pipeline in pipelines {
-        let count_of_run: u64 = pipeline.status().stages.iter().map(|stage| stage.failed).sum();
+        let count_of_run: u64 = pipeline.report().stages.iter().map(|stage| stage.failed).sum();
         if count_of_run == 0 {
             continue;
         }
@@ -171,7 +175,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
         let letters = pipeline.stream().dead_letters().map_err(|error| failed(&error))?;
         // With `--data`, earlier runs may have left others.
         let first = letters.len() as i64 - count_of_run as i64;
-        let (name, mut shown) = (&pipeline.definition().name, 0);
+        let (name, mut shown) = (&pipeline.spec().name, 0);
         let read = letters.read(first.max(0), |letter| {
             if shown < SHOWN {
                 let data = String::from_utf8_lossy(letter.event.payload());

@@ -21,6 +21,10 @@ use types::Columns;
 /// The separators that are detected. The first one wins a tie.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
 
+/// The size of a batch as a multiple of the largest row. Each row repeats the header, so a small table can
+/// become a lot of JSON.
+pub(crate) const BATCH_FACTOR: usize = 16;
+
 #[derive(Debug)]
 pub(crate) struct Table {
     options: CsvOptions,
@@ -41,7 +45,8 @@ impl Table {
     /// Splits a text up to its first error.
     pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
         let (mut json, mut ranges, mut consumed, mut error) = (Vec::new(), Vec::new(), 0, None);
-        while consumed < text.len() && error.is_none() {
+        let max_json_bytes = max_bytes.saturating_mul(BATCH_FACTOR);
+        while consumed < text.len() && error.is_none() && json.len() <= max_json_bytes {
             let (rest, begin) = (&text[consumed..], json.len());
             let length = match self.take(rest, end, max_bytes, &mut json) {
                 Ok(Some(length)) => length,
@@ -61,8 +66,9 @@ impl Table {
             self.is_after_cr = rest[..length].ends_with(b"\r");
             consumed += length;
         }
+        let is_full = json.len() > max_json_bytes;
         let events = (!ranges.is_empty()).then(|| Events::new(json.into(), ranges, true));
-        Step { consumed, events, error }
+        Step { consumed, events, error, is_full }
     }
 
     /// Deals with the row or line break at the start of a text. Returns its length, also with an error.

@@ -123,7 +123,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
         let served = thread::Builder::new().name("tcp-input".to_owned()).spawn(move || {
             let progress = feed.progress.clone();
             if let Err(reason) = serve(stream, &input, feed) {
-                progress.skip(reason);
+                progress.warn(reason);
             }
             drop(connection);
         });
@@ -149,7 +149,7 @@ fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     }
 }
 
-/// Publishes the events of a connection until its end. Returns what is wrong with it.
+/// Publishes the events of a connection until its end. Returns why it broke off.
 fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection broke off: {error}");
@@ -178,7 +178,10 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), 
         match result {
             Ok(()) if length > 0 => {}
             Ok(()) | Err(Stop::Asked) => break,
-            Err(Stop::Error(reason)) => return Err(format!("{client}: {reason}")),
+            Err(Stop::Error(reason)) => {
+                feed.progress.skip(format!("{client}: {reason}"));
+                break;
+            }
         }
     }
     Ok(())

@@ -32,9 +32,6 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without a write, a last line counts without its line break, and the file is closed.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// The same for a file that was rotated, which its writer is about to close.
-const ROTATED_IDLE_TIME: Duration = Duration::from_secs(5);
-
 /// The most files that stay open between two scans.
 const MAX_OPEN_FILES: usize = 64;
 
@@ -321,10 +318,9 @@ impl Follower {
             }
         }
         let is_named = matches!(entry.role, Role::Named);
-        let idle_time = if is_named || entry.is_held() { IDLE_TIME } else { ROTATED_IDLE_TIME };
         // The file's own time may come from another clock, so it doesn't count alone.
         let idle = tail.changed.elapsed();
-        let is_idle = idle >= idle_time || idle >= STORE_INTERVAL && entry.version.age() >= idle_time;
+        let is_idle = idle >= IDLE_TIME || idle >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
         let has_ended = content.is_compressed || self.is_local;
         if has_ended || !tail.reading.decoder.is_settled() {
             // New rows don't close a quote that was left open.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use disruptor_api::FileInput;
-use disruptor_decode::{Decoder, Options};
+use disruptor_decode::{Decoder, Format, Options};
 
 use super::content::Content;
 use super::entry::{Entry, Role};
@@ -42,7 +42,8 @@ impl Tail {
         entry: &Entry,
         content: &Content,
     ) -> Result<Self, Stop> {
-        if let Some(checksum) = known.checksum.filter(|_| known.offset >= known.replay && known.offset > 0) {
+        let has_offset = known.offset > 0 && known.offset >= known.replay && options.format != Format::Csv;
+        if let Some(checksum) = known.checksum.filter(|_| has_offset) {
             (reading.decoder, reading.checksum) = (Decoder::resume(options, known.lines), checksum);
         } else if known.consumed() > 0 {
             let mut reader = content.reader(0).map_err(unreadable(entry))?.take(known.consumed());
