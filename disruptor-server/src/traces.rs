@@ -45,8 +45,8 @@ fn exporter_variable(name: &str) -> Option<String> {
 pub(crate) struct Traces(SdkTracerProvider);
 
 impl Traces {
-    /// Starts to collect spans from the whole process, unless the environment switches that off. The SDK reads
-    /// the variables for headers, compression, sampling, batching and the resource by itself.
+    /// Starts to collect spans from the whole process, unless the environment switches that off. The SDK
+    /// reads the variables for headers, compression, sampling, batching and the resource by itself.
     pub(crate) fn start(collector: &str) -> Result<Option<Self>, Error> {
         let is = |name, wanted| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted));
         if is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {

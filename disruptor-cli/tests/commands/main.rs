@@ -15,3 +15,4 @@ mod rotation;
 mod systemd;
 mod tables;
 mod terminal;
+mod traces;

@@ -105,9 +105,9 @@ impl Ids {
     }
 
     /// Compares events with those that their key has. Returns how many of the first ones are there already,
-    /// and the sequence of the last of these.
+    /// and the sequence of the last of these. If that is all of them, it records what follows.
     pub(crate) fn compare(
-        &self,
+        &mut self,
         key: IdempotencyKey<'_>,
         digests: &[u64],
     ) -> Result<(usize, Option<Sequence>), PublishError> {
@@ -140,11 +140,14 @@ impl Ids {
             }
             last = Some(known.sequence);
         }
+        if let Some(index) = digests.len().checked_sub(1) {
+            self.set_next(key.of_event(index, digests.len()));
+        }
         Ok((digests.len(), last))
     }
 
     /// Records what follows an event that was stored before that was known.
-    pub(crate) fn set_next(&mut self, event: IdempotencyKey<'_>) {
+    fn set_next(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
             && (last.position, last.next) == (event.position(), Next::Unknown)
@@ -316,7 +319,7 @@ mod tests {
             Message::new(id).id(id).time(time).encode(0, &mut bytes).expect("short");
             ids.add_stored(&Event::decode(sequence, &bytes).expect("whole"));
         }
-        let compare = |key, data: &[&str]| {
+        let mut compare = |key, data: &[&str]| {
             ids.compare(key, &data.iter().map(|data| Message::new(data).digest()).collect::<Vec<_>>())
         };
         assert_eq!(compare(KEY("a"), &["a", "a/1"]), Ok((2, Some(1))));

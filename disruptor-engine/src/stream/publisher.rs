@@ -139,16 +139,14 @@ impl Publisher {
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }
         let (epoch, first) = send(core, ring, stored, ends, false)?;
-        match first {
-            Some(first) => ids.add_to_key(key.of_event(known, 0), first, &digests[known..]),
-            None if known > 0 => ids.set_next(key.of_event(known - 1, known)),
-            None => {}
+        if let Some(first) = first {
+            ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);
         }
         Ok(Receipt::new(core, epoch, first, ends.len(), last_known))
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, and publishes
-    /// nothing.
+    /// nothing. If all events are stored, the stream learns what follows them, until it is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].

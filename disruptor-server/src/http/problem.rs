@@ -155,13 +155,13 @@ impl From<PublishError> for Failure {
             .help("store large data elsewhere, and publish its address"),
             PublishError::KeyReused { sequence } => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                format!("the Idempotency-Key was used for other events: they differ at or after event {sequence}"),
+                format!("the Idempotency-Key was used for other events: see event {sequence}"),
             )
             .code(Code::IdempotencyKeyReused)
             .help("repeat the first request exactly, or give these events a new key"),
             PublishError::KeyExpired { last, is_complete } => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                format!("the Idempotency-Key was used up to event {last}, and its first events are too old to compare"),
+                format!("the Idempotency-Key was used up to event {last}, too long ago to compare all"),
             )
             .code(Code::IdempotencyKeyExpired)
             .help(if is_complete {

@@ -50,7 +50,8 @@ impl RequestKey {
         let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
         let key = match (keys.next(), part) {
             (None, None) => return Ok(None),
-            (key, _) => key.and_then(|key| key.to_str().ok()).unwrap_or_default(),
+            (None, Some(_)) => return Err(invalid("Idempotency-Part needs an Idempotency-Key")),
+            (Some(key), _) => key.to_str().unwrap_or_default(),
         };
         if keys.any(|other| other != key) {
             return Err(invalid("the request has several Idempotency-Keys").help("send one"));
@@ -128,11 +129,12 @@ impl Envelope {
         })
     }
 
-    /// Refuses the events of a whole request if their idempotency key was used for others.
-    pub(super) fn check(&self, hosted: &Hosted, events: &Events) -> Result<(), Failure> {
+    /// Refuses the last events of a request, behind `before` others, if the idempotency key was used for
+    /// other events.
+    pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), Failure> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part));
-        Ok(hosted.pipeline.stream().publisher().check_key(key.cover(0, events.len())?, messages)?)
+        Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
     }
 
     /// Publishes events in parts of `max_events`, and adds each to `sent`. `before` events of the request

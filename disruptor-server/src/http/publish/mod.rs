@@ -109,7 +109,12 @@ struct PublishHeaders {
     idempotency_key: Option<String>,
     /// For several requests under one key: whether `more` follow, this is the `last`, or that is `unknown`.
     /// Their keys are `KEY-0`, `KEY-1` and so on.
-    #[param(rename = "Idempotency-Part", required = false, value_type = String, pattern = "^(more|last|unknown)$")]
+    #[param(
+        rename = "Idempotency-Part",
+        required = false,
+        value_type = String,
+        pattern = "^(more|last|unknown)$"
+    )]
     idempotency_part: Option<String>,
 }
 
@@ -270,7 +275,7 @@ pub(super) async fn publish_to(
         (None, media) => Events::find(body, media == Media::Unknown)?,
     };
     if is_dry_run {
-        return envelope.check(&hosted, &events).map(|()| StatusCode::NO_CONTENT.into_response());
+        return envelope.check(&hosted, &events, 0).map(|()| StatusCode::NO_CONTENT.into_response());
     }
     let claim = envelope.claim(&hosted).await;
     store(&hosted, &envelope, &events, claim).await.map(|published| json(StatusCode::OK, &published))
@@ -307,7 +312,7 @@ async fn store(
     result.map_err(|failure| progress.fail(failure))?;
     drop(turn);
     let Some((receipt, _)) = sent.last() else {
-        envelope.check(hosted, events)?;
+        envelope.check(hosted, events, 0)?;
         return Ok(build!(Published { sequence: stream.committed() - 1 }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
@@ -361,7 +366,7 @@ async fn read_all(mut body: Body, limits: &Limits) -> Result<Bytes, Failure> {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
         Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help))
     };
-    // Many clients read no response before they have sent everything, so only a hopeless request is cut short.
+    // Many clients send everything before they read the response, so only a far larger one is cut short.
     check(body.size_hint().lower() / 2)?;
     let (mut first, mut whole) = (Bytes::new(), Vec::new());
     while let Some(part) = stream::next_part(&mut body, limits.pause.0).await? {

@@ -84,7 +84,7 @@ pub(in crate::http) async fn publish_to_several(
     let mut claims = Vec::new();
     for (_, hosted, events) in &here {
         claims.push(envelope.claim(hosted).await);
-        envelope.check(hosted, events)?;
+        envelope.check(hosted, events, 0)?;
     }
     let (mut answer, mut stored) = (BTreeMap::new(), 0);
     for ((pipeline, hosted, events), claim) in here.iter().zip(claims) {

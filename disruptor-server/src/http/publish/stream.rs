@@ -130,9 +130,8 @@ impl Intake<'_> {
         }
         self.flush(None).await?;
         let Some(events) = self.unclosed.take() else { return Ok(()) };
-        // These are duplicates by now. Publishing them again refuses a request that is shorter than the first.
-        let place = (self.published - events.len() as u64, None);
-        self.envelope.publish(self.hosted, (&events, usize::MAX), place, &mut Vec::new()).await
+        // They are stored, but the request may be shorter than an earlier one with its key.
+        self.envelope.check(self.hosted, &events, self.published - events.len() as u64)
     }
 
     async fn read(
@@ -143,6 +142,11 @@ impl Intake<'_> {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
         loop {
             let is_holding = self.held.is_some();
+            let lingered = async {
+                if !linger.is_zero() {
+                    tokio::time::sleep(linger).await;
+                }
+            };
             let part = tokio::select! {
                 biased;
                 part = next_part(&mut body, STREAM_PAUSE) => Some(part?),
@@ -150,7 +154,7 @@ impl Intake<'_> {
                     let help = "send the lines after those that are stored again";
                     return Err(Failure::later("the server is stopping").help(help));
                 }
-                () = async { if !linger.is_zero() { tokio::time::sleep(linger).await } }, if is_holding => None,
+                () = lingered, if is_holding => None,
             };
             let Some(part) = part else {
                 self.flush(Some(Next::Unknown)).await?;

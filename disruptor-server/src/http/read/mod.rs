@@ -53,8 +53,8 @@ pub(super) struct ReadQuery {
     /// Send only the data of each event, without sequence and time.
     #[param(required = false)]
     bare: Option<bool>,
-    /// Resume after this event: its sequence, `@` and its time. If the pipeline was replaced since, the status
-    /// is 410. It overrides `from`.
+    /// Resume after this event: its sequence, `@` and its time. If the pipeline was replaced since, the
+    /// status is 410. It overrides `from`.
     #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z)?$")]
     last_event_id: Option<String>,
 }
