@@ -165,3 +165,12 @@ fn an_error_after_a_partly_stored_request_names_the_line_of_the_whole_text() {
     assert!(error.stored() == 3 && error.text().starts_with("line 5,"), "{error:?}");
     assert_eq!(real.pipeline("orders").get().expect("details").next, 1);
 }
+
+#[test]
+fn a_frozen_view_refuses_a_newer_key_instead_of_dropping_it() {
+    let text =
+        json!({"name": "a", "inputs": {"rows": {"file": {"path": "a.csv", "csv": {"separator": ";"}}}}});
+    serde_json::from_value::<api::Definition>(text.clone()).expect("valid");
+    let error = serde_json::from_value::<disruptor_server::pipeline::Definition>(text).expect_err("too new");
+    assert!(error.to_string().contains("`disruptor_server::api::Definition`"), "{error}");
+}
