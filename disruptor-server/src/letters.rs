@@ -2,7 +2,8 @@
 //!
 //! The dead letters themselves stay where they are. Notes of the stream, which standbys get too, have a line
 //! for each that is settled: its stage, its event's sequence, and the sequence that the event got when it was
-//! sent again, or `-`. They don't use the letter's number, which may differ between servers.
+//! sent again, or `-`. They don't use the letter's number, which may differ between servers. The stage `*`
+//! stands for all: an event that is resent unchanged reaches every stage, and so settles all its letters.
 //!
 //! Earlier versions wrote the file `settled` beside the stream, with that number in place of stage and event.
 
@@ -19,6 +20,9 @@ use crate::util::lock;
 
 /// The number of notes among which the lines are divided, by their event. Each change writes a whole note.
 const NOTES: usize = 64;
+
+/// Stands for all stages.
+pub(crate) const ALL_STAGES: &str = "*";
 
 /// File systems round the time of a change down by at most this.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
@@ -132,7 +136,15 @@ impl Known {
     /// Returns what was done about a letter, if anything.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let event = letter.event.sequence;
-        self.notes[note_index(event)].letters.get(letter.consumer)?.get(&event).copied()
+        match self.find_for(letter.consumer, event) {
+            sent @ Some(Settlement::Sent(_)) => sent,
+            own => self.find_for(ALL_STAGES, event).or(own),
+        }
+    }
+
+    /// Returns what was noted under this very stage.
+    pub(crate) fn find_for(&self, stage: &str, event: Sequence) -> Option<Settlement> {
+        self.notes[note_index(event)].letters.get(stage)?.get(&event).copied()
     }
 
     fn add(&mut self, stage: &str, event: Sequence, settlement: Settlement) {
@@ -141,7 +153,7 @@ impl Known {
         if !matches!(events.get(&event), Some(Settlement::Sent(_))) {
             events.insert(event, settlement);
         }
-        if let Some(open) = self.open.get_mut(stage) {
+        for (_, open) in self.open.iter_mut().filter(|(name, _)| stage == ALL_STAGES || *name == stage) {
             open.remove(&event);
         }
     }
@@ -202,16 +214,16 @@ impl Settled {
         Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Notes what was done about the letter of this stage and event.
+    /// Notes what was done about the letters of these stages for an event.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
-        (stage, event): (&str, Sequence),
+        (stages, event): (&[&str], Sequence),
         settlement: Settlement,
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
         let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
-        known.add(stage, event, settlement);
+        stages.iter().for_each(|stage| known.add(stage, event, settlement));
         // After an error, only what is stored counts.
         known.notes[index].save(&self.stream, index).inspect_err(|_| *guard = None)
     }
@@ -277,8 +289,8 @@ mod tests {
         let file = scratch.path().join("settled");
         std::fs::write(&file, "0 41\n2 -\n1 4").expect("written");
         let settled = Settled::new(&stream);
-        settled.settle(&letters, ("notify", 4), Settlement::Sent(42)).expect("saved");
-        settled.settle(&letters, ("notify", 4), Settlement::Dismissed).expect("saved");
+        settled.settle(&letters, (&["notify"], 4), Settlement::Sent(42)).expect("saved");
+        settled.settle(&letters, (&["notify"], 4), Settlement::Dismissed).expect("saved");
         let expected =
             [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
         assert_eq!(all(&settled, &letters), expected);

@@ -15,7 +15,7 @@ use utoipa::IntoParams;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
-use crate::letters::{Known, Settlement, dead_letters};
+use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -123,6 +123,8 @@ struct Named {
     stage: String,
     event: Sequence,
     settlement: Option<Settlement>,
+    /// The same, without what was done through the letters of other stages.
+    own_settlement: Option<Settlement>,
 }
 
 fn unknown(number: Sequence) -> Failure {
@@ -135,15 +137,16 @@ impl Named {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
             letters.get(number, |letter| {
-                (letter.consumer.to_owned(), letter.event.sequence, settled.find(letter))
+                let (stage, event) = (letter.consumer.to_owned(), letter.event.sequence);
+                let (settlement, own_settlement) = (settled.find(letter), settled.find_for(&stage, event));
+                Self { letters: letters.clone(), stage, event, settlement, own_settlement }
             })
         });
-        let (stage, event, settlement) = found.map_err(unreadable)??.ok_or_else(|| unknown(number))?;
-        Ok(Self { letters, stage, event, settlement })
+        found.map_err(unreadable)??.ok_or_else(|| unknown(number))
     }
 
-    fn settle(&self, hosted: &Hosted, settlement: Settlement) -> Result<(), Failure> {
-        let saved = hosted.settled.settle(&self.letters, (&self.stage, self.event), settlement);
+    fn settle(&self, hosted: &Hosted, stages: &[&str], settlement: Settlement) -> Result<(), Failure> {
+        let saved = hosted.settled.settle(&self.letters, (stages, self.event), settlement);
         saved.map_err(|error| Failure::later(format!("cannot save that the letter is settled: {error}")))
     }
 }
@@ -180,13 +183,16 @@ pub(super) async fn resend(
     let publish = move || {
         let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;
-        if let Some(Settlement::Sent(sequence)) = named.settlement {
+        let settlement = if body.is_empty() { named.settlement } else { named.own_settlement };
+        if let Some(Settlement::Sent(sequence)) = settlement {
             return wait_for_notes(&hosted).map(|()| answer(sequence, true));
         }
         let stream = hosted.pipeline.stream();
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
-                return Ok(letter.send_again(letter.event.message(), &mut stream.publisher())?);
+                // One id for the letters of all stages, which may be resent at the same time.
+                let id = format!("dead/event-{}", named.event);
+                return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }
             if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
                 return Err(Failure::bad_request(format!("the new data isn't JSON: {error}")));
@@ -199,7 +205,8 @@ pub(super) async fn resend(
         })?;
         let receipt = receipt.ok_or_else(|| unknown(number))??;
         let sequence = receipt.wait()?;
-        named.settle(&hosted, Settlement::Sent(sequence))?;
+        let stages: &[&str] = if body.is_empty() { &[&named.stage, ALL_STAGES] } else { &[&named.stage] };
+        named.settle(&hosted, stages, Settlement::Sent(sequence))?;
         wait_for_notes(&hosted).map(|()| answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
@@ -230,7 +237,7 @@ pub(super) async fn dismiss(
     let dismiss = move || {
         let named = Named::find(&hosted, number)?;
         if named.settlement.is_none() {
-            named.settle(&hosted, Settlement::Dismissed)?;
+            named.settle(&hosted, &[&named.stage], Settlement::Dismissed)?;
         }
         wait_for_notes(&hosted).map(|()| StatusCode::NO_CONTENT)
     };

@@ -9,6 +9,7 @@ mod codes;
 mod followers;
 mod http;
 mod idempotency;
+mod letters;
 mod observe;
 mod page;
 mod paths;

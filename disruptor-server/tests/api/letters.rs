@@ -1,0 +1,29 @@
+//! Dead letters that several stages have for one event.
+
+use progress::{LONG, until, within};
+
+use crate::client::{curl, get, start};
+
+#[test]
+fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_changes() {
+    within("an event that several stages gave up on is resent once", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let post = |path: &str, body: &str| curl(server.address(), &format!("/api/v1/disruptor{path}"), body);
+        // Only the first event fails.
+        let stage = serde_json::json!({"filter": "$sequence > 0 or error"});
+        let stages = serde_json::json!({"a": stage, "b": stage});
+        let definition =
+            serde_json::json!({"name": "twice", "flow": "< journal -> (a, b) >", "stages": stages});
+        post("", &definition.to_string()).expect(201);
+        post("/twice/events", "5").expect(200);
+        let open = || get(server.address(), "/api/v1/disruptor/twice/dead").lines().len();
+        until("both stages give up", || open() == 2);
+        let resend = |number: u8, body| post(&format!("/twice/dead/{number}"), body).expect(200).json();
+        assert_eq!((resend(0, "")["sequence"].as_i64(), open()), (Some(1), 0));
+        let again = resend(1, "");
+        assert_eq!((again["sequence"].as_i64(), again["duplicate"].as_bool()), (Some(1), Some(true)));
+        assert_eq!(resend(1, "6")["sequence"], 2);
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
