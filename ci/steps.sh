@@ -19,7 +19,8 @@ step_lint() {
   shellcheck --external-sources "${scripts[@]}"
   ruff check --no-cache ci
   ruff format --no-cache --check ci
-  mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises
+  mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises ci/reference.py \
+    ci/tutorial.py
   python3 -m unittest discover --start-directory ci/promises
 }
 
@@ -72,6 +73,7 @@ step_examples() {
   "$examples/processes" death 3
 }
 
+step_book() { build_programs && ci/book "$DISRUPTOR"; }
 step_packages() { build_programs && ci/quickstart "$DISRUPTOR"; }
 step_api() { build_programs && ci/api; }
 step_page() { build_programs && ci/page; }
