@@ -100,21 +100,24 @@ class Types:
     def fields(schema: Json) -> Json:
         """Return the fields of an object, or the keys that select a variant of a union."""
         variants = {
-            key: {"description": part.get("description", ""), **field}
+            key: {"description": part.get("description", ""), "deprecated": part.get("deprecated"), **field}
             for part in alternatives(schema)
             for key, field in part.get("properties", {}).items()
         }
         return {**variants, **schema.get("properties", {})}
 
     def table(self, schema: Json) -> str:
-        """Return the table of an object's fields."""
-        rows = []
+        """Return the table of an object's fields. Old names come last, with only their description."""
+        rows, old_names = [], []
         for key, field in self.fields(schema).items():
+            if field.get("deprecated"):
+                old_names.append((f"`{key}`", "", "", inline(field.get("description", ""))))
+                continue
             default = field.get("default")
             required = " (required)" if key in schema.get("required", []) else ""
             shown = f"`{json.dumps(default)}`" if isinstance(default, str | int | float) else ""
             rows.append((f"`{key}`{required}", self.name(field), shown, inline(field.get("description", ""))))
-        return table(("key", "type", "default", "meaning"), rows)
+        return table(("key", "type", "default", "meaning"), rows + old_names)
 
     def sections(self) -> Iterator[str]:
         """Yield a section for each linked object, including those that these sections link to."""
