@@ -112,7 +112,7 @@ impl DeadLetters {
         core.directory.join(DIRECTORY).is_dir().then(|| Self::of(core)).transpose()
     }
 
-    /// Adds an event durably. An event that was added before isn't added again.
+    /// Adds an event durably. The same failure isn't added twice, as it may be after a crash.
     pub(crate) fn add(
         &self,
         consumer: &str,
@@ -128,7 +128,8 @@ impl DeadLetters {
             payload.extend(text.as_bytes());
         }
         payload.extend(stored);
-        self.publish(Message::new(&payload).id(&format!("{consumer}/{sequence}"))).map(drop)
+        let id = format!("{consumer}/{sequence}/{:08x}", crc32c::crc32c(reason.as_bytes()));
+        self.publish(Message::new(&payload).id(&id)).map(drop)
     }
 
     /// Adds a letter as another replica has stored it, unless it is here. Returns its number here.

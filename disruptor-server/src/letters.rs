@@ -1,9 +1,14 @@
 //! Which dead letters somebody has dealt with: sent again, or dismissed.
 //!
 //! The dead letters themselves stay where they are. Notes of the stream, which standbys get too, have a line
-//! for each that is settled: its stage, its event's sequence, and the sequence that the event got when it was
-//! sent again, or `-`. They don't use the letter's number, which may differ between servers. The stage `*`
-//! stands for all: an event that is resent unchanged reaches every stage, and so settles all its letters.
+//! for each that is settled: its scope, its event's sequence, and the sequence that the event got when it was
+//! resent, or `-`. They don't use the letter's number, which may differ between servers.
+//!
+//! | scope | settles the event's letters |
+//! |---|---|
+//! | `STAGE/HASH` | of this stage with this reason: a stage that is added again may fail differently |
+//! | `STAGE` | of this stage; earlier versions wrote this |
+//! | `*` | of all stages: an event that is resent unchanged reaches them all |
 //!
 //! Earlier versions wrote the file `settled` beside the stream, with that number in place of stage and event.
 
@@ -15,14 +20,21 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{DeadLetter, DeadLetters, Error, Sequence, Stream};
+use sha2::{Digest, Sha256};
 
 use crate::util::lock;
 
 /// The number of notes among which the lines are divided, by their event. Each change writes a whole note.
 const NOTES: usize = 64;
 
-/// Stands for all stages.
+/// The scope of all letters of an event.
 pub(crate) const ALL_STAGES: &str = "*";
+
+/// Returns the scope of this letter alone.
+pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
+    let hash = Sha256::digest(letter.reason);
+    format!("{}/{:08x}", letter.consumer, u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
+}
 
 /// File systems round the time of a change down by at most this.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
@@ -59,15 +71,15 @@ pub(crate) struct Settled {
     known: Mutex<Option<Known>>,
 }
 
-/// Values by stage and event.
+/// Values by scope and event.
 type ByEvent<T> = BTreeMap<String, BTreeMap<Sequence, T>>;
 
 /// What was done about the letters, as far as it has been read.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     notes: Vec<Note>,
-    /// The numbers of the letters that aren't settled.
-    open: ByEvent<Sequence>,
+    /// The scopes and numbers of the letters that aren't settled, by event.
+    open: BTreeMap<Sequence, Vec<(String, Sequence)>>,
     /// The number of the first letter that hasn't been looked at.
     next: Sequence,
 }
@@ -92,11 +104,11 @@ fn note_name(index: usize) -> String {
 impl Note {
     fn save(&mut self, stream: &Stream, index: usize) -> io::Result<()> {
         let mut text = String::new();
-        for (stage, events) in &self.letters {
+        for (scope, events) in &self.letters {
             for (event, settlement) in events {
                 let _ = match settlement {
-                    Settlement::Sent(sequence) => writeln!(text, "{stage} {event} {sequence}"),
-                    Settlement::Dismissed => writeln!(text, "{stage} {event} -"),
+                    Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
+                    Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
                 };
             }
         }
@@ -135,26 +147,34 @@ impl Known {
 
     /// Returns what was done about a letter, if anything.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        let event = letter.event.sequence;
-        match self.find_for(letter.consumer, event) {
+        match self.find_own(letter) {
             sent @ Some(Settlement::Sent(_)) => sent,
-            own => self.find_for(ALL_STAGES, event).or(own),
+            own => self.find_in(ALL_STAGES, letter).or(own),
         }
     }
 
-    /// Returns what was noted under this very stage.
-    pub(crate) fn find_for(&self, stage: &str, event: Sequence) -> Option<Settlement> {
-        self.notes[note_index(event)].letters.get(stage)?.get(&event).copied()
+    /// Does the same, without what was done through the letters of other stages.
+    pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
 
-    fn add(&mut self, stage: &str, event: Sequence, settlement: Settlement) {
-        let events = self.notes[note_index(event)].letters.entry(stage.to_owned()).or_default();
+    fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        let event = letter.event.sequence;
+        self.notes[note_index(event)].letters.get(scope)?.get(&event).copied()
+    }
+
+    fn add(&mut self, scope: &str, event: Sequence, settlement: Settlement) {
+        let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
         // A letter that was dismissed can still be sent, but not the other way round.
         if !matches!(events.get(&event), Some(Settlement::Sent(_))) {
             events.insert(event, settlement);
         }
-        for (_, open) in self.open.iter_mut().filter(|(name, _)| stage == ALL_STAGES || *name == stage) {
-            open.remove(&event);
+        let covers = |own: &str| scope == ALL_STAGES || scope == own || own.split('/').next() == Some(scope);
+        if let Some(open) = self.open.get_mut(&event) {
+            open.retain(|(own, _)| !covers(own));
+            if open.is_empty() {
+                self.open.remove(&event);
+            }
         }
     }
 
@@ -166,10 +186,10 @@ impl Known {
                 continue;
             }
             for line in String::from_utf8_lossy(&stored).lines() {
-                if let [stage, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
+                if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
                     && let (Ok(event), Some(settlement)) = (event.parse(), Settlement::parse(settlement))
                 {
-                    self.add(stage, event, settlement);
+                    self.add(scope, event, settlement);
                 }
             }
             self.notes[index].stored = stored;
@@ -177,8 +197,7 @@ impl Known {
         let read = letters.read(self.next, |letter| {
             self.next = letter.number + 1;
             if self.find(letter).is_none() {
-                let open = self.open.entry(letter.consumer.to_owned()).or_default();
-                open.insert(letter.event.sequence, letter.number);
+                self.open.entry(letter.event.sequence).or_default().push((scope(letter), letter.number));
             }
         });
         read.map_err(io::Error::other)
@@ -214,16 +233,16 @@ impl Settled {
         Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Notes what was done about the letters of these stages for an event.
+    /// Notes what was done about the letters of an event in these scopes.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
-        (stages, event): (&[&str], Sequence),
+        (scopes, event): (&[&str], Sequence),
         settlement: Settlement,
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
         let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
-        stages.iter().for_each(|stage| known.add(stage, event, settlement));
+        scopes.iter().for_each(|scope| known.add(scope, event, settlement));
         // After an error, only what is stored counts.
         known.notes[index].save(&self.stream, index).inspect_err(|_| *guard = None)
     }
@@ -242,10 +261,8 @@ impl Settled {
     pub(crate) fn open_letters(&self) -> Option<OpenLetters> {
         let letters = dead_letters(&self.stream).ok()??;
         let open = |known: &Known| {
-            let stages = || known.open.values();
-            let oldest = stages().filter_map(|open| open.values().next()).min()?;
-            let newest = stages().filter_map(|open| open.values().next_back()).max()?;
-            Some((stages().map(|open| open.len() as u64).sum(), *oldest, *newest))
+            let numbers = || known.open.values().flatten().map(|(_, number)| *number);
+            Some((numbers().count() as u64, numbers().min()?, numbers().max()?))
         };
         let (count, oldest, newest) = self.read(&letters, open).ok()??;
         let since = letters.get(oldest, |letter| letter.time).ok()??;

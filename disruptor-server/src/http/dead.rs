@@ -15,7 +15,7 @@ use utoipa::IntoParams;
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
 use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
-use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters};
+use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters, scope};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -120,7 +120,7 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
 /// A dead letter that a request names.
 struct Named {
     letters: DeadLetters,
-    stage: String,
+    scope: String,
     event: Sequence,
     settlement: Option<Settlement>,
     /// The same, without what was done through the letters of other stages.
@@ -137,16 +137,16 @@ impl Named {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let found = hosted.settled.read(&letters, |settled| {
             letters.get(number, |letter| {
-                let (stage, event) = (letter.consumer.to_owned(), letter.event.sequence);
-                let (settlement, own_settlement) = (settled.find(letter), settled.find_for(&stage, event));
-                Self { letters: letters.clone(), stage, event, settlement, own_settlement }
+                let (scope, event) = (scope(letter), letter.event.sequence);
+                let (settlement, own_settlement) = (settled.find(letter), settled.find_own(letter));
+                Self { letters: letters.clone(), scope, event, settlement, own_settlement }
             })
         });
         found.map_err(unreadable)??.ok_or_else(|| unknown(number))
     }
 
-    fn settle(&self, hosted: &Hosted, stages: &[&str], settlement: Settlement) -> Result<(), Failure> {
-        let saved = hosted.settled.settle(&self.letters, (stages, self.event), settlement);
+    fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), Failure> {
+        let saved = hosted.settled.settle(&self.letters, (scopes, self.event), settlement);
         saved.map_err(|error| Failure::later(format!("cannot save that the letter is settled: {error}")))
     }
 }
@@ -205,8 +205,8 @@ pub(super) async fn resend(
         })?;
         let receipt = receipt.ok_or_else(|| unknown(number))??;
         let sequence = receipt.wait()?;
-        let stages: &[&str] = if body.is_empty() { &[&named.stage, ALL_STAGES] } else { &[&named.stage] };
-        named.settle(&hosted, stages, Settlement::Sent(sequence))?;
+        let scopes: &[&str] = if body.is_empty() { &[&named.scope, ALL_STAGES] } else { &[&named.scope] };
+        named.settle(&hosted, scopes, Settlement::Sent(sequence))?;
         wait_for_notes(&hosted).map(|()| answer(sequence, !receipt.is_new()))
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
@@ -237,7 +237,7 @@ pub(super) async fn dismiss(
     let dismiss = move || {
         let named = Named::find(&hosted, number)?;
         if named.settlement.is_none() {
-            named.settle(&hosted, &[&named.stage], Settlement::Dismissed)?;
+            named.settle(&hosted, &[&named.scope], Settlement::Dismissed)?;
         }
         wait_for_notes(&hosted).map(|()| StatusCode::NO_CONTENT)
     };

@@ -1,8 +1,8 @@
-//! Dead letters that several stages have for one event.
+//! Several dead letters for one event.
 
 use progress::{LONG, until, within};
 
-use crate::client::{curl, get, start};
+use crate::client::{call, curl, get, start};
 
 #[test]
 fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_changes() {
@@ -24,6 +24,30 @@ fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_change
         let again = resend(1, "");
         assert_eq!((again["sequence"].as_i64(), again["duplicate"].as_bool()), (Some(1), Some(true)));
         assert_eq!(resend(1, "6")["sequence"], 2);
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
+fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
+    within("a stage that is added again opens a new letter", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let request = |method: &str, path: &str, body: &str| {
+            call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+        };
+        request("POST", "/events", "5").expect(200);
+        for (number, reason) in ["first", "second"].into_iter().enumerate() {
+            let stages = serde_json::json!({"check": {"filter": format!("error({reason:?})")}});
+            request("PUT", "", &serde_json::json!({"name": "orders", "stages": stages}).to_string())
+                .expect(200);
+            until("it gives up", || request("GET", "", "").json()["status"]["stages"][0]["lag"] == 0);
+            let open = request("GET", "/dead", "").lines();
+            assert!(open.len() == 1 && open[0]["reason"].to_string().contains(reason), "{open:?}");
+            request("DELETE", &format!("/dead/{number}"), "").expect(204);
+            request("PUT", "", r#"{"name": "orders"}"#).expect(200);
+        }
+        assert!(request("GET", "/dead", "").lines().is_empty());
         server.stop(LONG).expect("nobody is busy");
     });
 }
