@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 pub(crate) use disruptor_client::Client;
-use disruptor_client::{Builder, Error};
+use disruptor_client::{Builder, Error, Pipeline};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
@@ -26,6 +26,18 @@ pub(crate) fn connect_patiently(shared: &Shared, patience: Duration) -> Result<C
         }
     };
     Ok(builder(&Target::of(shared)?).retry_for(patience).on_wait(tell).build()?)
+}
+
+/// Returns a pipeline whose calls wait for the server. A wrong name or address fails at once.
+pub(crate) fn pipeline_patiently(
+    shared: &Shared,
+    name: &str,
+    patience: Duration,
+) -> Result<Pipeline, Failure> {
+    match connect(shared)?.pipeline(name).get() {
+        Err(error) if error.status() != Some(429) => Err(error.into()),
+        _ => Ok(connect_patiently(shared, patience)?.pipeline(name)),
+    }
 }
 
 pub(crate) fn builder(target: &Target) -> Builder {

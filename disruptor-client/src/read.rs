@@ -79,14 +79,7 @@ impl Read {
 
     /// Returns the events as the server sends them: a line of JSON each.
     pub fn lines(self) -> Lines {
-        Lines {
-            read: self,
-            answer: None,
-            line: vec![],
-            last_id: vec![],
-            is_verified: false,
-            has_ended: false,
-        }
+        Lines { read: self, answer: None, line: vec![], last_id: vec![], instance: None, has_ended: false }
     }
 }
 
@@ -125,8 +118,9 @@ pub struct Lines {
     line: Vec<u8>,
     /// The event before the next one as `SEQUENCE@TIME`, with which the server notices a replaced pipeline.
     last_id: Vec<u8>,
-    /// Whether the server takes such an id. Earlier releases refuse it.
-    is_verified: bool,
+    /// What tells the pipeline from others with its name. Earlier releases of the server name none, and
+    /// refuse such an id.
+    instance: Option<String>,
     has_ended: bool,
 }
 
@@ -223,13 +217,14 @@ impl Lines {
         ];
         let mut call = pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
         call.headers.push(("accept", "application/x-ndjson"));
-        let last_id = str::from_utf8(&self.last_id).ok().filter(|id| self.is_verified && id.contains('@'));
-        call.headers.extend(last_id.map(|id| ("last-event-id", id)));
+        let last_id = str::from_utf8(&self.last_id).ok().filter(|id| id.contains('@'));
+        let last_id = last_id.zip(self.instance.as_ref()).map(|(id, instance)| format!("{id}~{instance}"));
+        call.headers.extend(last_id.as_deref().map(|id| ("last-event-id", id)));
         let answer = pipeline.client.http.attempt(&call)?;
-        let id = answer.headers().get("disruptor-last-event-id");
-        self.is_verified = id.is_some();
-        if let Some(id) = id.filter(|_| last_id.is_none()) {
-            self.last_id = id.as_bytes().to_vec();
+        let header = |name| answer.headers().get(name)?.to_str().ok();
+        self.instance = header("disruptor-instance").map(str::to_owned);
+        if let Some(id) = header("disruptor-last-event-id").and_then(|id| id.split('~').next()) {
+            self.last_id = id.into();
         }
         Ok(BufReader::with_capacity(1 << 16, reader(answer)))
     }

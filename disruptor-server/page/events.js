@@ -159,6 +159,7 @@ async function follow(pipeline, from, signal) {
       }
       const response = await request(`${address(pipeline)}/events?${query}`, { signal });
       lastId = response.headers.get("Disruptor-Last-Event-ID") ?? "";
+      const instance = response.headers.get("Disruptor-Instance");
       next = lastId ? String(Number.parseInt(lastId, 10) + 1) : next;
       problem = "";
       for await (const batch of lines(response)) {
@@ -174,7 +175,7 @@ async function follow(pipeline, from, signal) {
             throw refusal(500, line);
           }
           last = Number(sequence);
-          [next, lastId] = [String(last + 1), `${sequence}@${time}`];
+          [next, lastId] = [String(last + 1), `${sequence}@${time}${instance ? `~${instance}` : ""}`];
           if (matches(line)) {
             matching += 1;
             coming.push(line);

@@ -10,12 +10,14 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::TracerProvider;
+use opentelemetry::{Key, KeyValue, Value};
 use opentelemetry_http::{HeaderExtractor, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::resource::{EnvResourceDetector, ResourceDetector};
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use percent_encoding::percent_decode_str;
 use tracing::Span;
 use tracing::field::Empty;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -78,11 +80,16 @@ impl Traces {
             .with_endpoint(endpoint)
             .build()
             .map_err(|error| failed(&error))?;
-        let attributes = EnvResourceDetector::new().detect();
-        let name = variable("OTEL_SERVICE_NAME")
-            .or_else(|| attributes.get(&"service.name".into()).map(|name| name.to_string()));
-        let resource =
-            Resource::builder().with_service_name(name.unwrap_or_else(|| "disruptor".to_owned())).build();
+        let name = |name| KeyValue::new("service.name", name);
+        // The SDK doesn't decode the values of OTEL_RESOURCE_ATTRIBUTES. The last of a name counts.
+        let decode = |(key, value): (&Key, &Value)| {
+            KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
+        };
+        let resource = Resource::builder()
+            .with_attribute(name("disruptor".to_owned()))
+            .with_attributes(EnvResourceDetector::new().detect().iter().map(decode))
+            .with_attributes(variable("OTEL_SERVICE_NAME").map(name))
+            .build();
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("disruptor"));

@@ -78,3 +78,16 @@ fn a_client_that_reconnects_notices_that_its_pipeline_was_replaced() {
     server.run(&["event", "publish", "orders", "7", "8"]);
     assert_eq!(events.next().expect("an error").expect_err("no event").status(), Some(410));
 }
+
+#[test]
+fn events_from_arguments_wait_for_a_rate_limit_and_a_failure_counts_those_before_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = directory.path().join("config.toml");
+    std::fs::write(&config, "server.limits.requests = 3\n").expect("written");
+    let (process, url) =
+        serve(directory.path(), "127.0.0.1:0", &["--config", config.to_str().expect("UTF-8")]);
+    let server = Server { process, url, directory };
+    let refused = server.fail(&["event", "publish", "orders", "1", "2", "3", "4", "5", "{]"], 2);
+    assert!(refused.contains("5 events"), "{refused}");
+    assert_eq!(server.data("orders"), ["1", "2", "3", "4", "5"]);
+}

@@ -49,7 +49,7 @@ fn the_standard_variables_say_where_traces_go_and_under_which_name() {
     let request = exported(&[
         ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "URL/own"),
         ("OTEL_EXPORTER_OTLP_HEADERS", "x-team=payments"),
-        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=till-eight"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=till%2Deight"),
     ]);
     assert!(
         ["POST /own ", "x-team: payments", "till-eight"].iter().all(|it| request.contains(it)),

@@ -16,6 +16,8 @@ pub(super) struct Program {
     pub(super) definition: Definition,
     /// Whether the list says that the pipeline has events.
     pub(super) has_events: bool,
+    /// The id of the pipeline in the cluster's list.
+    pub(super) id: u64,
     /// Why the stream isn't shown.
     pub(super) problem: Option<String>,
     /// Ends with the thread that replicates, after which nothing writes to the directory any more.
@@ -24,7 +26,7 @@ pub(super) struct Program {
 
 impl Host for Program {
     fn follow(&mut self, stream: Stream) {
-        self.problem = self.pipelines.host(&self.definition, stream).err().map(|it| describe(&it));
+        self.problem = self.pipelines.host(&self.definition, self.id, stream).err().map(|it| describe(&it));
     }
 
     fn lead(&mut self) {

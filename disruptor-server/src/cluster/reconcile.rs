@@ -213,8 +213,14 @@ impl Cluster {
             _ => replication::Consistency::Quorum,
         };
         let pipelines = Arc::clone(&self.pipelines);
-        let program =
-            Program { pipelines, definition, has_events: listing.has_events, problem: None, _alive: alive };
+        let program = Program {
+            pipelines,
+            definition,
+            id: listing.id,
+            has_events: listing.has_events,
+            problem: None,
+            _alive: alive,
+        };
         Replication::start(&self.nats, (name, listing.id), &directory, options, consistency, program)
             .map_err(|error| vec![Problem::new(error.to_string())])
     }

@@ -16,6 +16,9 @@ pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event
 /// In a response with events: the `Last-Event-ID` with which to resume if none of them arrives.
 pub(super) const RESUME_ID: HeaderName = HeaderName::from_static("disruptor-last-event-id");
 
+/// In a response with events: what tells their pipeline from others with its name.
+pub(super) const INSTANCE: HeaderName = HeaderName::from_static("disruptor-instance");
+
 pub(super) const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// Makes nginx pass each part of a response on at once.

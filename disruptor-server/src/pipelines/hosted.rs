@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_engine::{IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start};
 
+use super::Instance;
 use crate::letters::Settled;
 use crate::pipeline::Pipeline;
 use crate::util::lock;
@@ -26,6 +27,7 @@ const MAX_IDLE_PUBLISHERS: usize = 64;
 pub(crate) struct Hosted {
     pub(crate) pipeline: Pipeline,
     pub(crate) settled: Settled,
+    pub(crate) instance: Option<Instance>,
     pub(crate) deletion: Deletion,
     publishers: Mutex<Vec<Publisher>>,
     /// The hashes of the idempotency keys with a [`Claim`].
@@ -35,10 +37,11 @@ pub(crate) struct Hosted {
 }
 
 impl Hosted {
-    pub(super) fn new(pipeline: Pipeline) -> Self {
+    pub(super) fn new(pipeline: Pipeline, instance: Option<Instance>) -> Self {
         Self {
             settled: Settled::new(pipeline.stream()),
             pipeline,
+            instance,
             deletion: Deletion::default(),
             publishers: Mutex::default(),
             claimed: Mutex::default(),

@@ -1,6 +1,7 @@
 //! All pipelines of a server, by name.
 
 mod hosted;
+mod instance;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use disruptor_engine::{Options, Stream};
 use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
 use crate::util::{lock, log};
 pub(crate) use hosted::{Claim, Deletion, Hosted};
+pub(crate) use instance::Instance;
 
 /// The longest time until the journal of a pipeline whose definition changes can be opened again.
 const REOPEN: Duration = Duration::from_secs(5);
@@ -135,7 +137,10 @@ impl Pipelines {
                 continue;
             }
             match Pipeline::reopen(&entry.path(), &kinds) {
-                Ok(pipeline) => drop(open.insert(name, Arc::new(Hosted::new(pipeline)))),
+                Ok(pipeline) => {
+                    let hosted = Hosted::new(pipeline, Instance::of_local(&entry.path()));
+                    open.insert(name, Arc::new(hosted));
+                }
                 Err(problems) => drop(failed.insert(name, problems)),
             }
         }
@@ -275,7 +280,12 @@ impl Pipelines {
     }
 
     fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
-        let hosted = Arc::new(Hosted::new(pipeline));
+        let instance = Instance::of_local(&self.directory.join(&pipeline.spec().name));
+        self.add_instance(pipeline, instance)
+    }
+
+    fn add_instance(&self, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
+        let hosted = Arc::new(Hosted::new(pipeline, instance));
         let name = hosted.pipeline.spec().name.clone();
         lock(&self.failed).remove(&name);
         self.open.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&hosted));
@@ -332,10 +342,11 @@ impl Pipelines {
     }
 
     /// Shows a replicated stream as a pipeline. Its stages don't run.
-    pub(crate) fn host(&self, definition: &Definition, stream: Stream) -> Result<(), Vec<Problem>> {
+    pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
-        self.add(opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?);
+        let pipeline = opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?;
+        self.add_instance(pipeline, Some(Instance::Replicated(id)));
         Ok(())
     }
 

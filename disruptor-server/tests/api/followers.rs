@@ -98,6 +98,33 @@ fn a_follower_resumes_after_a_change_and_a_restart_but_not_in_another_pipeline()
 }
 
 #[test]
+fn a_pipeline_that_is_filled_again_with_routed_events_is_another_one() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let address = server.address();
+    curl(address, "/api/v1/disruptor", "name: source").expect(201);
+    curl(address, "/api/v1/disruptor/source/events", "[1, 2, 3]").expect(200);
+    let route = |stage: &str, when: &str| {
+        let definition =
+            format!("name: source\nstages: {{{stage}: {{route: {{to: orders, when: '{when}'}}}}}}");
+        call(address, "PUT /api/v1/disruptor/source", &[], definition.as_bytes()).expect(200);
+        follow(address, "&limit=1", &[SERVER_SENT])
+            .end()
+            .text()
+            .lines()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
+    let last = last_event_id(&route("all", "true"));
+    call(address, "PUT /api/v1/disruptor/source", &[], b"name: source").expect(200);
+    call(address, &format!("DELETE {PIPELINE}"), &[], b"").expect(204);
+    curl(address, "/api/v1/disruptor", "name: orders").expect(201);
+    let other = last_event_id(&route("some", ". > 1"));
+    assert_eq!(last.split('~').next(), other.split('~').next(), "sequence and time are the same");
+    assert_eq!([&last, &other].map(|id| follow(address, "", &[id]).status), [410, 200]);
+}
+
+#[test]
 fn a_browser_that_reconnects_before_its_first_event_misses_none() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

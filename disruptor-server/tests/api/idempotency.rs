@@ -170,6 +170,7 @@ fn requests_that_cannot_be_made_safe_are_refused_before_anything_is_stored() {
     let server = start(scratch.path());
     let address = server.address();
     post(address, EVENTS, "a", JSON, &json!(vec![0; 10_001]).to_string()).expect(413);
+    post(address, SEVERAL, "a", JSON, r#"{"orders": [1], "orders": [2]}"#).expect(400);
     post(address, EVENTS, "a", "Idempotency-Key: b", "1").expect(400);
     post(address, EVENTS, "a", "Idempotency-Part: last", "1").expect(400);
     post(address, EVENTS, "a-0", "Idempotency-Part: first", "1").expect(400);

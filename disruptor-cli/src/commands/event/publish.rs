@@ -21,7 +21,7 @@ const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"
 /// The number of events that a request with an idempotency key can have.
 const MAX_REQUEST_EVENTS: usize = 10_000;
 
-/// The time for which a server may be away while lines are published.
+/// The time for which a server may be away while events are published.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Publish events
@@ -137,8 +137,8 @@ impl Publish {
             }
             return self.publish_input(shared, io::stdin());
         }
-        let pipeline = client::connect(shared)?.pipeline(&self.pipeline);
-        let mut published = vec![];
+        let pipeline = client::pipeline_patiently(shared, &self.pipeline, PATIENCE)?;
+        let (mut published, mut stored) = (vec![], 0);
         for (number, data) in self.data.iter().enumerate() {
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
                 || serde_json::from_str::<serde::de::IgnoredAny>(data).is_ok();
@@ -152,7 +152,13 @@ impl Publish {
                 message =
                     message.until(stage, limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?);
             }
-            published.push(json!(message.publish_bytes(media, data.as_bytes())?));
+            let one = message.publish_bytes(media, data.as_bytes()).map_err(|error| {
+                let mut failure = Failure::from(error);
+                failure.stored += stored;
+                failure
+            })?;
+            stored += one.events;
+            published.push(json!(one));
         }
         show(
             shared.output,
@@ -163,9 +169,7 @@ impl Publish {
 
     /// Publishes the events of a file or of the standard input.
     fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result<(), Failure> {
-        // A wrong name or address ends this at once, and later the server may be restarted.
-        client::connect(shared)?.pipeline(&self.pipeline).get()?;
-        let pipeline = client::connect_patiently(shared, PATIENCE)?.pipeline(&self.pipeline);
+        let pipeline = client::pipeline_patiently(shared, &self.pipeline, PATIENCE)?;
         if self.whole {
             let mut whole = Vec::new();
             input.read_to_end(&mut whole).map_err(unreadable)?;

@@ -73,10 +73,8 @@ struct Event<'a> {
 
 impl Read {
     pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        // A wrong name or address ends this at once, and later the server may be restarted.
-        client::connect(shared)?.pipeline(&self.pipeline).get()?;
         let patience = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
-        let mut read = client::connect_patiently(shared, patience)?.pipeline(&self.pipeline).read();
+        let mut read = client::pipeline_patiently(shared, &self.pipeline, patience)?.read();
         read = match self.from.as_deref() {
             None => read,
             Some("live") => read.live(),

@@ -1,6 +1,7 @@
 //! One request for several pipelines.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use axum::Extension;
@@ -11,6 +12,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, Refusal};
 use disruptor_decode::Events;
+use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{Envelope, PublishHeaders, PublishQuery, read_all, store};
@@ -51,7 +53,9 @@ pub(in crate::http) async fn publish_to_several(
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
     let limits = &app.settings().limits;
     let body = read_all(body, limits).await?;
-    let all: BTreeMap<String, &RawValue> = serde_json::from_slice(&body).map_err(|error| {
+    let mut json_text = serde_json::Deserializer::from_slice(&body);
+    let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
+    let all = all.map_err(|error| {
         Failure::bad_request(format!("this isn't an object with pipelines: {error}"))
             .help("send {\"PIPELINE\": [EVENT, …], …}")
     })?;
@@ -101,6 +105,27 @@ pub(in crate::http) async fn publish_to_several(
         answer.insert(pipeline, published);
     }
     Ok(json(StatusCode::OK, &answer))
+}
+
+/// Reads the events of each pipeline. A plain map would drop all but the last array of a repeated name.
+struct ByPipeline;
+
+impl<'a> Visitor<'a> for ByPipeline {
+    type Value = BTreeMap<String, &'a RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut all = BTreeMap::new();
+        while let Some((name, events)) = map.next_entry::<String, _>()? {
+            if all.insert(name.clone(), events).is_some() {
+                return Err(A::Error::custom(format_args!("`{}` is named twice", name.escape_debug())));
+            }
+        }
+        Ok(all)
+    }
 }
 
 /// Returns the request for one pipeline. Its events get the same ids as here, so a retry may go to any

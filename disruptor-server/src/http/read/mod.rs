@@ -21,7 +21,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::connection::Connection;
 use super::forward::Caller;
-use super::headers::{LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts};
+use super::headers::{INSTANCE, LAST_EVENT_ID, RESUME_ID, UNBUFFERED, accepts};
 use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
@@ -55,7 +55,7 @@ pub(super) struct ReadQuery {
     bare: Option<bool>,
     /// Resume after this event: its sequence, `@` and its time. If the pipeline was replaced since, the
     /// status is 410. It overrides `from`.
-    #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z)?$")]
+    #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
     last_event_id: Option<String>,
 }
 
@@ -155,7 +155,8 @@ pub(super) async fn read(
             drop(connection);
         }));
     }
-    let mut resume = last.unwrap_or(LastEvent { sequence: before, time: None });
+    let mut resume =
+        LastEvent { sequence: before, time: last.and_then(|last| last.time), instance: hosted.instance };
     if follows {
         connection.end_when_closed();
         resume.time = resume.time.or_else(|| hosted.time_of(before));
@@ -174,7 +175,8 @@ pub(super) async fn read(
         (RESUME_ID, resume.to_header()),
         UNBUFFERED,
     ];
-    Ok((headers, body).into_response())
+    let instance = hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
+    Ok((headers, instance, body).into_response())
 }
 
 fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {

@@ -13,7 +13,7 @@ use super::resume::LastEvent;
 use crate::http::problem::Failure;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
-use crate::pipelines::{Deletion, Hosted};
+use crate::pipelines::{Deletion, Hosted, Instance};
 
 /// The longest silence on a connection. Proxies close one that is idle, nginx after a minute.
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -53,6 +53,7 @@ pub(super) struct Reading {
     /// Comes after the events in the buffer.
     end: Option<End>,
     stops: watch::Receiver<bool>,
+    instance: Option<Instance>,
     deletion: Deletion,
     /// Ticks twice in a [`HEARTBEAT`], so that no timer is set for each event.
     ticks: Interval,
@@ -78,6 +79,7 @@ impl Reading {
             last: None,
             end: None,
             stops,
+            instance: hosted.instance,
             deletion: hosted.deletion.clone(),
             ticks,
             has_sent_since_tick: true,
@@ -129,7 +131,9 @@ impl Reading {
             return self.end.take().map(Step::End);
         }
         if let Some((sequence, time)) = self.last.take() {
-            self.buffer.extend_from_slice(id_block(LastEvent { sequence, time: Some(time) }).as_bytes());
+            self.buffer.extend_from_slice(
+                id_block(LastEvent { sequence, time: Some(time), instance: self.instance }).as_bytes(),
+            );
         }
         self.has_sent_since_tick = true;
         Some(Step::Events(self.buffer.split().freeze()))

@@ -1,7 +1,8 @@
 //! Where a reader resumes, and whether that is still the pipeline that it has read.
 //!
 //! A pipeline that is deleted and created again counts from 0 again. So a reader names its last event by
-//! sequence and time, which are the same on every replica and through every change of the definition.
+//! sequence and time, which are the same on every replica and through every change of the definition. The
+//! server adds the pipeline's [`Instance`], because routed events keep their time in any pipeline.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,14 +17,15 @@ use crate::http::Shared;
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::problem::Failure;
-use crate::pipelines::Hosted;
+use crate::pipelines::{Hosted, Instance};
 
 /// The last event that a reader has: `41@2026-12-20T21:39:00.123456789Z`, or `41` if its time isn't known.
-/// Before the first event, it is `-1`.
+/// Before the first event, it is `-1`. `~` and the instance may follow the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastEvent {
     pub(super) sequence: Sequence,
     pub(super) time: Option<SystemTime>,
+    pub(super) instance: Option<Instance>,
 }
 
 impl FromStr for LastEvent {
@@ -31,11 +33,15 @@ impl FromStr for LastEvent {
 
     fn from_str(text: &str) -> Result<Self, Failure> {
         let parse = || {
+            let (text, instance) = match text.split_once('~') {
+                Some((text, instance)) => (text, Some(Instance::parse(instance)?)),
+                None => (text, None),
+            };
             let (sequence, time) = match text.split_once('@') {
                 Some((sequence, time)) => (sequence, Some(humantime::parse_rfc3339(time).ok()?)),
                 None => (text, None),
             };
-            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time })
+            Some(Self { sequence: sequence.parse().ok().filter(|sequence| *sequence >= -1)?, time, instance })
         };
         parse().ok_or_else(|| {
             Failure::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
@@ -48,7 +54,9 @@ impl FromStr for LastEvent {
 impl fmt::Display for LastEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.sequence)?;
-        self.time.map_or(Ok(()), |time| write!(f, "@{}", humantime::format_rfc3339_nanos(time)))
+        let Some(time) = self.time else { return Ok(()) };
+        write!(f, "@{}", humantime::format_rfc3339_nanos(time))?;
+        self.instance.map_or(Ok(()), |instance| write!(f, "~{instance}"))
     }
 }
 
@@ -66,7 +74,10 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result<(), Failure> {
         let stream = hosted.pipeline.stream();
-        let is_other = if self.sequence < stream.committed() {
+        let is_other = if self.instance.zip(hosted.instance).is_some_and(|(read, own)| read.contradicts(own))
+        {
+            true
+        } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
         } else if let Some(leader) = Leader::find(app, name, headers).await? {
             // This replica may only be behind the one that the reader comes from.

@@ -1,0 +1,56 @@
+//! What tells a pipeline from earlier and later ones with its name.
+
+use std::path::Path;
+use std::{fmt, fs, io};
+
+use disruptor_engine::files;
+
+/// The file in a local pipeline's directory that has its instance, as text.
+const FILE: &str = "instance";
+
+/// A random number that a pipeline gets when it is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Instance {
+    Local(u64),
+    /// The id in the cluster's list, which all replicas share.
+    Replicated(u64),
+}
+
+impl Instance {
+    /// Reads that of a local pipeline, or gives it one. The pipeline also works without, as on a full disk.
+    pub(super) fn of_local(directory: &Path) -> Option<Self> {
+        let path = directory.join(FILE);
+        match fs::read_to_string(&path) {
+            Ok(text) => Self::parse(text.trim()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let new = Self::Local(fastrand::u64(..));
+                files::replace(&path, format!("{new}\n").as_bytes()).ok().map(|()| new)
+            }
+            Err(_) => None,
+        }
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (kind, number) = text.split_at_checked(1)?;
+        let number = u64::from_str_radix(number, 16).ok()?;
+        match kind {
+            "l" => Some(Self::Local(number)),
+            "r" => Some(Self::Replicated(number)),
+            _ => None,
+        }
+    }
+
+    /// Whether these are certainly different pipelines. A local one can become replicated with its events.
+    pub(crate) fn contradicts(self, other: Self) -> bool {
+        self != other && std::mem::discriminant(&self) == std::mem::discriminant(&other)
+    }
+}
+
+impl fmt::Display for Instance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Local(number) => write!(f, "l{number:x}"),
+            Self::Replicated(number) => write!(f, "r{number:x}"),
+        }
+    }
+}
