@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::output::plain;
 
 /// The row for alerts that are about no pipeline. No pipeline has this name.
-const SERVER: &str = "(server)";
+pub(crate) const SERVER: &str = "(server)";
 
 /// Compares what the server says with what it said before.
 #[derive(Debug, Default)]

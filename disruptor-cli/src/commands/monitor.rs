@@ -102,8 +102,8 @@ impl Monitor {
             match &self.what {
                 What::System => {
                     let now = count_requests(&client.metrics()?);
-                    // Each look is two requests.
-                    let rates = [(0, 2.0), (1, 0.0)]
+                    // The monitor's own requests don't count.
+                    let rates = [(0, f64::from(self.limits.requests() + 1)), (1, 0.0)]
                         .map(|(index, own)| (now[index] - requests[index] - own).max(0.0) / self.every);
                     requests = now;
                     printer.print(SYSTEM, system(&figures, rates))?;

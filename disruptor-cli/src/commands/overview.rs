@@ -1,6 +1,7 @@
 //! What `check`, `top` and `monitor` ask the server. They have no rules of their own: the server judges, with
 //! the limits of their flags.
 
+use std::cell::Cell;
 use std::time::SystemTime;
 
 use clap::Args;
@@ -10,7 +11,7 @@ use disruptor_client::{Client, Error};
 use crate::output::{count, duration};
 
 /// Limits that replace the server's for this command.
-#[derive(Clone, Copy, Debug, Default, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Limits {
     /// Warn if a stage is more than this many events behind [default: the server's rule]
     #[arg(long, global = true, value_name = "EVENTS")]
@@ -21,23 +22,32 @@ pub(crate) struct Limits {
     /// The seconds after which a stage that stays at one event is critical [default: the server's, 60]
     #[arg(long, global = true, value_name = "SECONDS")]
     stuck: Option<f64>,
+    /// Whether the server lacks the route that takes limits. Asking again would count as an error there.
+    #[arg(skip)]
+    is_server_old: Cell<bool>,
 }
 
 impl Limits {
     /// Returns all pipelines and alerts.
-    pub(crate) fn ask(self, client: &Client) -> Result<Overview, Error> {
-        let Self { backlog, latency, stuck } = self;
-        match client.overview(&build!(AlertOverrides { backlog, latency, stuck })) {
-            Err(error) if error.status() == Some(404) => {
-                let (pipelines, alerts) = (client.pipelines()?, client.alerts()?);
-                Ok(self.apply(build!(Overview { pipelines, alerts }), SystemTime::now()))
+    pub(crate) fn ask(&self, client: &Client) -> Result<Overview, Error> {
+        let Self { backlog, latency, stuck, .. } = *self;
+        if !self.is_server_old.get() {
+            match client.overview(&build!(AlertOverrides { backlog, latency, stuck })) {
+                Err(error) if error.status() == Some(404) => self.is_server_old.set(true),
+                overview => return overview,
             }
-            overview => overview,
         }
+        let (pipelines, alerts) = (client.pipelines()?, client.alerts()?);
+        Ok(self.apply(build!(Overview { pipelines, alerts }), SystemTime::now()))
+    }
+
+    /// Returns the number of requests that [`ask`](Self::ask) sends.
+    pub(crate) fn requests(&self) -> u8 {
+        if self.is_server_old.get() { 2 } else { 1 }
     }
 
     /// Applies the limits for a server that is too old to take them.
-    fn apply(self, mut overview: Overview, now: SystemTime) -> Overview {
+    fn apply(&self, mut overview: Overview, now: SystemTime) -> Overview {
         let alerts = &mut overview.alerts;
         alerts.retain(|alert| alert.kind != AlertKind::Backlog || self.backlog.is_none());
         for alert in

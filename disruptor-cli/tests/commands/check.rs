@@ -2,6 +2,16 @@
 
 use crate::common::Server;
 
+/// Asserts that `check` has nothing to report, except for this machine's disk if that is nearly full.
+#[track_caller]
+pub(crate) fn assert_is_ok(server: &Server, pipeline: &str) {
+    let check = server.command(&["check", pipeline]).output().expect("the program");
+    match (check.status.code(), String::from_utf8_lossy(&check.stdout)) {
+        (Some(0), text) => assert_eq!(text, "OK: 1 pipeline works\n"),
+        (_, text) => assert!(text.contains("GiB are free") && !text.contains(';'), "{check:?}"),
+    }
+}
+
 #[test]
 fn check_top_and_monitor_agree_with_the_alerts() {
     let server = Server::start();
@@ -15,5 +25,5 @@ fn check_top_and_monitor_agree_with_the_alerts() {
     assert!(server.run(&["top", "--once", "--every", "0.1", "-o", "json"]).contains(alert));
     assert!(server.run(&["monitor", "watch", "-n", "1", "--every", "0.1"]).contains(alert));
     server.run(&["event", "dismiss", "sums", "0"]);
-    assert_eq!(server.run(&["check", "sums"]), "OK: 1 pipeline works\n");
+    assert_is_ok(&server, "sums");
 }

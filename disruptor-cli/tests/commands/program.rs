@@ -125,7 +125,7 @@ fn pipelines_are_drawn_checked_and_measured() {
         let drawing = server.run(&["pipeline", "graph", "orders", "--as", form]);
         assert!(drawing.contains(part), "{form}: {drawing}");
     }
-    assert_eq!(server.run(&["check"]), "OK: 1 pipeline works\n");
+    crate::check::assert_is_ok(&server, "orders");
     server.run(&["pipeline", "stop", "orders"]);
     let output = server.command(&["check", "--url", "127.0.0.1:1"]).output().expect("the program");
     assert!(output.status.code() == Some(3) && output.stdout.starts_with(b"UNKNOWN: cannot reach"));

@@ -6,6 +6,7 @@ mod create;
 use std::io::Write;
 
 use clap::{Subcommand, ValueEnum};
+use disruptor_client::api::HealthStatus;
 use disruptor_client::api::StageCounts;
 use serde::Serialize;
 use serde_json::json;
@@ -154,12 +155,13 @@ impl Pipeline {
             Self::Health { name } => {
                 let health = client.pipeline(&name).health()?;
                 let problem = health.problems.get(&name);
-                let row = json!({"name": name, "healthy": health.healthy, "problem": problem});
-                show(shared.output, &row, &["name", "healthy", "problem"])?;
-                if health.healthy {
+                let (healthy, status) = (health.healthy, health.status);
+                let row = json!({"name": name, "healthy": healthy, "status": status, "problem": problem});
+                show(shared.output, &row, &["name", "healthy", "status", "problem"])?;
+                if healthy && status != HealthStatus::Critical {
                     return Ok(());
                 }
-                let help = format!("`disruptor pipeline get {name}` shows its stages");
+                let help = format!("`disruptor check {name}` names the cause");
                 Err(Failure::new(Code::Failed, format!("`{name}` doesn't work")).help(help))
             }
             Self::Metrics { name } => {

@@ -7,7 +7,7 @@ use ratatui::text::{Line as Text, Span};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
 use super::Look;
-use crate::commands::figures::{Figures, Line, Pipeline, Trouble};
+use crate::commands::figures::{Figures, Line, Pipeline, SERVER, Trouble};
 use crate::output::{duration, short};
 
 /// The order of the pipelines. Stages keep that of the flow.
@@ -82,7 +82,7 @@ impl View {
             std::cmp::Reverse(problems.map(|problem| problem.is_critical).max())
         };
         let most = |value: f64| std::cmp::Reverse((value * 1e6) as u64);
-        figures.pipelines.sort_by(|one, other| one.line.name.cmp(&other.line.name));
+        figures.pipelines.sort_by_cached_key(|it| (it.line.name == SERVER, it.line.name.clone()));
         match ORDERS[self.order].0 {
             Order::Attention => figures.pipelines.sort_by_key(attention),
             Order::Name => {}
