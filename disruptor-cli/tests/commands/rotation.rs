@@ -91,7 +91,7 @@ impl Log {
     /// Every file begins alike: with a header, or with a banner of 2 KB.
     fn begin(&mut self) {
         match self.format {
-            "csv" => self.append("n,side\n"),
+            "csv" => self.append("n,log\n"),
             "text" => self.append(&format!("# {}\n", "a setting ".repeat(200))),
             _ => {}
         }
@@ -112,9 +112,9 @@ impl Log {
         let mut text = std::mem::take(&mut self.rest);
         for _ in 0..if rng.u8(..10) == 0 { 300 } else { rng.u8(1..4).into() } {
             text += &match self.format {
-                "json" => format!("{{\"n\":{}}}\n", self.written),
-                "csv" => format!("{},sell\n", self.written),
-                _ => format!("line {}\n", self.written),
+                "json" => format!("{{\"n\":{},\"log\":\"{}\"}}\n", self.written, self.name),
+                "csv" => format!("{},{}\n", self.written, self.name),
+                _ => format!("{} {}\n", self.name, self.written),
             };
             self.written += 1;
         }
@@ -209,8 +209,8 @@ impl Log {
                 let event: Value = serde_json::from_str(event).expect("JSON");
                 let number = match event.as_str() {
                     Some(line) if line.starts_with("# a setting") => continue,
-                    Some(line) => line.strip_prefix("line ").and_then(|number| number.parse().ok()),
-                    None => event["n"].as_u64(),
+                    Some(line) => line.strip_prefix(&self.name).and_then(|it| it.trim().parse().ok()),
+                    None => event["n"].as_u64().filter(|_| event["log"] == self.name),
                 };
                 *counts
                     .entry(number.unwrap_or_else(|| panic!("{event} wasn't written: {self:?}")))

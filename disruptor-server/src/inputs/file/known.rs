@@ -1,6 +1,8 @@
 //! What an input stores about its files. `docs/server/inputs.md` describes the format.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use disruptor_engine::Sequence;
@@ -134,6 +136,9 @@ pub(super) struct AllKnown {
     pub(super) since: Time,
     #[serde(default)]
     pub(super) archives: Vec<Archive>,
+    /// Directories that aren't searched, because another program's files have the same names.
+    #[serde(default)]
+    pub(super) foreign: BTreeSet<PathBuf>,
 }
 
 impl AllKnown {

@@ -1,6 +1,6 @@
 //! Finds the files of an input: those that its path names, and those that rotation has made of them.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -129,7 +129,11 @@ impl Selector {
     /// Lists rotated files that [`list`](Self::list) doesn't: beside the named ones, in the directories that
     /// the operator allows, and one level below both. Each comes with its archive, and with whether its name
     /// and place alone show that it belongs to the input.
-    pub(super) fn search(&self, known: &[Archive]) -> Vec<(Archive, bool, Entry)> {
+    pub(super) fn search(
+        &self,
+        known: &[Archive],
+        foreign: &mut BTreeSet<PathBuf>,
+    ) -> Vec<(Archive, bool, Entry)> {
         let mut directories = Vec::new();
         for root in [&self.directory].into_iter().chain(self.sources.directories()) {
             let below = fs::read_dir(root).into_iter().flatten().flatten();
@@ -141,7 +145,12 @@ impl Selector {
         for directory in directories {
             let is_new = directory.canonicalize().is_ok_and(|real| seen.insert(real));
             let is_beside = directory == self.directory;
-            if !is_new || self.pattern.is_none() && self.is_foreign(&directory, &self.name) {
+            if !is_new || foreign.contains(&directory) {
+                continue;
+            }
+            // It stays foreign when its own live file is missing for a moment.
+            if self.is_foreign(&directory) {
+                foreign.insert(directory);
                 continue;
             }
             let is_listed = |naming| {
@@ -157,9 +166,12 @@ impl Selector {
             let _ = self.add(&directory, role, &mut listing);
             for entry in listing.entries {
                 let naming = self.naming(&entry.name).expect("it was listed for its naming");
-                let is_obvious = self.pattern.is_none()
-                    && naming == Naming::Suffix
-                    && directory.parent() == Some(&self.directory);
+                let is_near = is_beside || directory.parent() == Some(&self.directory);
+                let base = without_suffix(&entry.name);
+                let is_obvious = is_near
+                    && base != without_compression(&entry.name)
+                    && self.matches(base)
+                    && self.directory.join(base).exists();
                 let archive = Archive { directory: directory.clone(), naming, since: entry.version.modified };
                 found.push((archive, is_obvious, entry));
             }
@@ -167,9 +179,14 @@ impl Selector {
         found
     }
 
-    /// Whether a directory belongs to another program, because it or its parent has a live file of this name.
-    pub(super) fn is_foreign(&self, directory: &Path, name: &str) -> bool {
-        directory.ancestors().take(2).take_while(|it| *it != self.directory).any(|it| it.join(name).exists())
+    /// Whether a directory belongs to another program, because it or its parent has a live file like ours.
+    fn is_foreign(&self, directory: &Path) -> bool {
+        let has_live_file = |directory: &Path| {
+            let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();
+            let mut files = fs::read_dir(directory).into_iter().flatten().flatten();
+            files.any(|file| is_live(&file.file_name().to_string_lossy()))
+        };
+        directory.ancestors().take(2).take_while(|it| *it != self.directory).any(has_live_file)
     }
 
     fn add(

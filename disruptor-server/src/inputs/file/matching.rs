@@ -357,12 +357,23 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
+    /// Returns the known content that an entry has. A deleted file isn't matched, but can be an original.
+    fn content_of(&self, index: usize) -> Option<&Known> {
+        let entry = &self.entries[index];
+        match self.known_of[index] {
+            Some(at) => Some(&self.all.files[at]),
+            None if entry.is_held() => {
+                let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
+                same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
+            }
+            None => None,
+        }
+    }
+
     /// Returns the entry of which this one is a copy.
     fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
         let entry = &self.entries[index];
-        let is_decided = |it: &usize| {
-            self.known_of[*it].is_some() || self.entries[*it].is_held() || self.postponed.contains(it)
-        };
+        let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
         let mut others: Vec<_> = (0..self.entries.len()).filter(is_decided).collect();
         others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
         find(&others, |other| {
@@ -380,8 +391,7 @@ impl Matcher<'_> {
 
     fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
         let (entry, other) = (&self.entries[index], &self.entries[original]);
-        let by_inode = || self.all.files.iter().rfind(|known| known.id == other.id && other.is_held());
-        let Some(known) = self.known_of[original].map(|at| &self.all.files[at]).or_else(by_inode) else {
+        let Some(known) = self.content_of(original) else {
             self.postponed.push(index);
             return Ok(());
         };

@@ -41,9 +41,11 @@ impl Scanner {
         held: &[Entry],
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
-        let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
+        let Some(mut scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
         let mut known = before.clone();
-        if rules.is_first || !self.find_archives(&mut known, &scan, rules.selector) {
+        if !self.find_archives(&mut known, &scan, rules.selector) {
+            scan.matches.has_changed |= known.foreign != before.foreign;
+            scan.known.foreign = known.foreign;
             return Ok(Some(scan));
         }
         let mut scan = self.scan_once(known, held, rules)?;
@@ -112,10 +114,11 @@ impl Scanner {
     /// Adds the archives to which files of the input were rotated. Returns whether there are any.
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
         let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
-        let listed: HashMap<_, _> =
-            listed.filter_map(|(entry, number)| Some(((*number)?, entry.id))).collect();
-        // A file with another inode may only look like the one that was rotated away.
-        let has_left = |it: &&Known| listed.get(&it.number).is_none_or(|id| !id.is_same(&it.id));
+        let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
+        // A new file under the old name may only look like the one that was rotated away.
+        let has_left = |it: &&Known| {
+            listed.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
+        };
         let missing = before.files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
         // With the directory in which each was found. The search begins with the most likely ones.
         let mut missing: Vec<(_, Option<PathBuf>)> = missing.map(|known| (known, None)).collect();
@@ -124,14 +127,13 @@ impl Scanner {
         }
         self.searched = Some(Instant::now());
         let count = before.archives.len();
-        for (mut archive, is_obvious, entry) in selector.search(&before.archives) {
+        for (mut archive, is_obvious, entry) in selector.search(&before.archives, &mut before.foreign) {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for (known, found) in &mut missing {
                 // Another program's file may begin alike, but wasn't created after ours was last written.
                 let is_later = entry.id.created.unwrap_or(entry.version.modified) >= known.version.modified;
-                if (entry.id.is_same(&known.id)
-                    || is_later && !selector.is_foreign(&archive.directory, &known.origin))
+                if (entry.id.is_same(&known.id) || is_later)
                     && found.as_ref().is_none_or(|found| *found == archive.directory)
                     && known.is_continued_by(&entry).unwrap_or(false)
                 {
