@@ -395,12 +395,13 @@ impl Matcher<'_> {
             self.postponed.push(index);
             return Ok(());
         };
+        let number = known.copy_of.unwrap_or(known.number);
         let is_by_hand = matches!(entry.role, Role::Named) && without_suffix(&entry.name) == entry.name;
         if is_by_hand && !self.is_live(other) && known.length() == entry.fingerprint()?.length {
             let (copy, original) = (entry.path.display(), &other.name);
             self.result.skipped.push(format!("{copy} has the same content as {original}, and isn't read"));
         }
-        self.leave_out(index, Some(known.copy_of.unwrap_or(known.number)))
+        self.leave_out(index, Some(number))
     }
 
     fn leave_out(&mut self, index: usize, copy_of: Option<u64>) -> io::Result<()> {
