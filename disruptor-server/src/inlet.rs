@@ -76,6 +76,12 @@ impl fmt::Display for InletError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Busy => f.write_str("another client is publishing, and the pipeline has a single producer"),
+            Self::Refused(PublishError::TooLarge { bytes, most }) => {
+                write!(
+                    f,
+                    "the event has {bytes} bytes, and the limit is {most}: raise that pipeline's `max_event`"
+                )
+            }
             Self::Refused(error) => error.fmt(f),
             Self::Lost(error) => error.fmt(f),
             Self::Remote { reason, .. } => f.write_str(reason),

@@ -90,6 +90,32 @@ fn program_that_cannot_work_loses_no_event() {
 }
 
 #[test]
+fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
+    within("verdicts may have other fields, unless the answer is data", || {
+        let events = [
+            r#"{"reject":true}"#,
+            r#"{"reject":"a","score":9}"#,
+            r#"{"error":{"code":1}}"#,
+            r#"{"error":null,"reject":false}"#,
+        ];
+        for (script, more, counts) in [
+            ("exec sed -u 's/:/: /'", "", (1, 2, 1)),
+            ("exec sed -u 's/:/: /'", ", to: scores", (4, 0, 0)),
+            ("exec cat", "", (4, 0, 0)),
+        ] {
+            let (scratch, kinds) = (tempfile::tempdir().expect("a directory"), kinds(script));
+            let _scores = create(&scratch.path().join("scores"), "name: scores", &kinds);
+            let text = format!("name: orders\nstages: {{score: {{exec: {{program: score{more}}}}}}}");
+            let orders = create(&scratch.path().join("orders"), &text, &kinds);
+            publish(&orders, events.map(str::to_owned));
+            settle(&orders);
+            let status = &orders.status().stages[0];
+            assert_eq!((status.handled, status.withheld, status.failed), counts, "{script}{more}");
+        }
+    });
+}
+
+#[test]
 fn stray_lines_do_not_shift_verdicts() {
     // The second program prints its banner after the stage has stopped waiting for it.
     for (start, batch) in [("", 1), ("sleep 1.2;", 1), ("", 3)] {

@@ -199,6 +199,25 @@ fn lines_that_a_power_failure_has_lost_are_written_again() {
 }
 
 #[test]
+fn stage_that_is_added_again_writes_the_lines_that_have_changed() {
+    within("a stage that is added again writes the lines that have changed", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "");
+        write(&pipeline, 0..3);
+        let directory = rig.close(pipeline);
+        drop(create(&directory, "name: orders", &rig.kinds));
+        let stages =
+            format!("{{scale: {{map: . * 10}}, save: {{file: {{directory: '{}'}}}}}}", rig.out.display());
+        settle(&create(
+            &directory,
+            &format!("name: orders\nflow: < scale -> save >\nstages: {stages}"),
+            &rig.kinds,
+        ));
+        assert_eq!(rig.numbers(".ndjson"), [0, 1, 2, 10, 20]);
+    });
+}
+
+#[test]
 fn stage_waits_while_it_cannot_write() {
     within("the stage waits while it cannot write", || {
         let rig = Rig::new();

@@ -220,19 +220,27 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
             subjects: vec!["orders.>".to_owned()],
             max_messages: 1,
             max_message_size: 200,
+            duplicate_window: Duration::from_millis(100),
             discard: jetstream::stream::DiscardPolicy::New,
             ..Default::default()
         };
         let created = async { jetstream::new(server.connect().await).create_stream(config).await };
         let stream = runtime.block_on(created).expect("created");
-        let text = server.text(", jetstream: true, batch: 1");
+        let text = server.text(", jetstream: true");
         let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
-        publish(&pipeline, ["1".repeat(300), "2".to_owned(), "3".to_owned()]);
+        publish(&pipeline, ["1".repeat(300)]);
+        settle(&pipeline);
+        assert_eq!(pipeline.status().stages[0].failed, 1);
+        // The stream takes the first of this batch, and soon forgets its id.
+        pipeline.stop(LONG);
+        publish(&pipeline, ["2".to_owned(), "3".to_owned()]);
+        pipeline.start();
         await_error(&pipeline, "maximum messages");
         runtime.block_on(async { stream.purge().await }).expect("purged");
         settle(&pipeline);
         let status = &pipeline.status().stages[0];
-        assert_eq!((status.handled, status.failed), (2, 1));
+        assert_eq!((status.handled, status.failed), (2, 0));
+        assert_eq!(runtime.block_on(stream.get_raw_message(2)).expect("a message").payload, "3");
     });
 }
 

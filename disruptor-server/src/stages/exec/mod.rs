@@ -3,6 +3,7 @@
 mod process;
 mod reader;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use bytes::BytesMut;
 use disruptor_api::{ExecStage, Secret};
 use disruptor_decode::is_value;
 use disruptor_engine::{Event, Outcome, Sequence};
-use serde::Deserialize;
+use serde_json::value::RawValue;
 
 use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
@@ -20,16 +21,6 @@ use process::{Program, Trouble};
 
 /// How long a new program may take to read its input before it gets events anyway.
 const USUAL_START: Duration = Duration::from_secs(1);
-
-/// What a program can say against an event.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Answer {
-    /// Later stages don't get the event.
-    Reject(String),
-    /// The event becomes a dead letter.
-    Error(String),
-}
 
 struct Exec {
     stage: ExecStage,
@@ -130,19 +121,26 @@ impl Exec {
     }
 }
 
-/// Returns what the program says against an event.
-fn refusal(answer: &[u8]) -> Option<Outcome> {
+/// Returns what the program says against an event. If the answer `may_be_data`, a verdict has only `reject`
+/// or `error`, with a string. Otherwise whatever is set under these keys is one, so that a gate fails closed.
+fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
     }
-    if !answer.starts_with(b"{") {
+    let mentions = |key: &[u8]| memchr::memmem::find(answer, key).is_some();
+    if !mentions(b"\"reject\"") && !mentions(b"\"error\"") {
         return None;
     }
-    match serde_json::from_slice(answer) {
-        Ok(Answer::Reject(reason)) => Some(Outcome::Rejected(reason)),
-        Ok(Answer::Error(reason)) => Some(Outcome::Dead(reason)),
-        Err(_) => None,
-    }
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
+    let reason = |key: &str| {
+        let value = fields.get(key)?.get();
+        match serde_json::from_str::<String>(value) {
+            Ok(text) if fields.len() == 1 => Some(text),
+            _ if may_be_data || ["null", "false", "0", "\"\""].contains(&value) => None,
+            text => Some(text.unwrap_or_else(|_| format!("the program answered `{key}`: {value}"))),
+        }
+    };
+    reason("error").map(Outcome::Dead).or_else(|| reason("reject").map(Outcome::Rejected))
 }
 
 impl Handler for Exec {
@@ -179,9 +177,11 @@ impl Handler for Exec {
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
         let mut published = Vec::new();
-        for (sequence, answer) in self.events.iter().zip(answers) {
+        let lines = self.lines[..].split(|byte| *byte == b'\n');
+        for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
             let answer = answer.trim_ascii();
-            let refusal = refusal(answer);
+            // A program such as `tee` repeats the event.
+            let refusal = refusal(answer, self.stage.to.is_some() || answer == line.trim_ascii());
             let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
             published.push(is_published.then(|| (answer.to_vec(), is_value(answer))));
             self.refused.extend(refusal.map(|refusal| (*sequence, refusal)));

@@ -171,16 +171,16 @@ impl Files {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
-    /// Whether the event has a line from before a crash or a failure.
-    fn has_line(&mut self, event: &Event<'_>) -> io::Result<bool> {
+    /// Whether the files have the line that ends the buffer from `start`, from before a crash or a failure.
+    fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
         let mut search = match self.search.take() {
-            Some(search) if search.position < event.sequence => search,
-            _ => Search::new(self.ledger.since(event.sequence)),
+            Some(search) if search.position < sequence => search,
+            _ => Search::new(self.ledger.since(sequence)),
         };
-        let has_line = search.has(&Stamp::of_event(event))?;
+        let has_line = search.has(sequence, &self.buffer[start..])?;
         if search.has_ended() {
-            self.written = self.written.min(event.sequence);
-        } else if event.sequence < self.written {
+            self.written = self.written.min(sequence);
+        } else if sequence < self.written {
             self.search = Some(search);
         }
         Ok(has_line)
@@ -232,8 +232,11 @@ impl Handler for Files {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        if event.sequence > self.written || !self.has_line(event).map_err(|error| self.failed(&error))? {
-            self.writer.write(event, &mut self.buffer);
+        let (sequence, start) = (event.sequence, self.buffer.len());
+        self.writer.write(event, &mut self.buffer);
+        if sequence <= self.written && self.has_line(sequence, start).map_err(|error| self.failed(&error))? {
+            self.buffer.truncate(start);
+        } else {
             self.newest = event.sequence;
         }
         Ok(Taken::Passed)

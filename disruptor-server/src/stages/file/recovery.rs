@@ -19,7 +19,7 @@ pub(super) struct Search {
     reader: Option<BufReader<File>>,
     line: Vec<u8>,
     /// The event of the last line that was read.
-    found: Option<Stamp>,
+    found: Option<Sequence>,
     /// The last event that was looked for.
     pub(super) position: Sequence,
 }
@@ -29,10 +29,10 @@ impl Search {
         Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: -1 }
     }
 
-    /// Whether the event has a whole line.
-    pub(super) fn has(&mut self, event: &Stamp) -> io::Result<bool> {
-        self.position = event.sequence;
-        while self.found.as_ref().is_none_or(|found| found.sequence < event.sequence) {
+    /// Whether the files have this line for the event.
+    pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
+        self.position = sequence;
+        while self.found < Some(sequence) {
             let Some(reader) = &mut self.reader else {
                 let Some(path) = self.files.next() else { break };
                 self.reader = open_plain(&path)?.map(BufReader::new);
@@ -42,12 +42,11 @@ impl Search {
             reader.read_until(b'\n', &mut self.line)?;
             if !self.line.ends_with(b"\n") {
                 self.reader = None;
-            } else if !self.line.contains(&0) {
-                // Zeros are blocks that a power failure has lost.
-                self.found = Stamp::of_line(&self.line);
+            } else {
+                self.found = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);
             }
         }
-        Ok(self.found.as_ref() == Some(event))
+        Ok(self.line == line)
     }
 
     /// Whether all lines were read.

@@ -2,7 +2,7 @@
 
 mod client;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::net::ToSocketAddrs;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::{NatsStage, Secret};
-use disruptor_engine::Event;
+use disruptor_engine::{Event, Sequence};
 use serde::Deserialize;
 use ureq::http::Uri;
 
@@ -37,11 +37,14 @@ struct Nats {
     /// The next such number.
     requests: u64,
     messages: Vec<Message>,
+    /// The events of failed batches that JetStream has stored. Retries can outlast its duplicate window.
+    stored: BTreeSet<Sequence>,
     size: usize,
     client: Option<Client>,
 }
 
 struct Message {
+    sequence: Sequence,
     headers: String,
     data: Vec<u8>,
 }
@@ -129,6 +132,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
                 inbox: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
                 requests: 0,
                 messages: Vec::new(),
+                stored: BTreeSet::new(),
                 size: 0,
                 client: None,
             })
@@ -196,19 +200,29 @@ impl Nats {
             client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
         }
         if self.stage.jetstream {
-            self.await_acks(client, numbers.collect())
+            let mut waiting: BTreeMap<_, _> =
+                numbers.zip(self.messages.iter().map(|it| it.sequence)).collect();
+            let result = self.await_acks(client, &mut waiting);
+            if result.is_err() {
+                let missing: BTreeSet<_> = waiting.into_values().collect();
+                self.stored
+                    .extend(self.messages.iter().map(|it| it.sequence).filter(|it| !missing.contains(it)));
+            }
+            result
         } else {
             client.confirm().map_err(|error| self.failed("publish to", &error))
         }
     }
 
-    fn await_acks(&self, client: &mut Client, mut waiting: BTreeSet<u64>) -> Result<(), Failure> {
+    /// Waits for all replies, and leaves the requests in `waiting` whose messages weren't stored.
+    fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
         let failed = |error| self.failed("publish to JetStream on", &error);
         client.send().map_err(failed)?;
-        while !waiting.is_empty() {
+        let (mut result, mut refused) = (Ok(()), 0);
+        while waiting.len() > refused {
             let Some(reply) = client.receive().map_err(failed)? else { continue };
             let number = reply.subject.strip_prefix(&self.inbox).and_then(|number| number.parse().ok());
-            let Some(number) = number.filter(|number| waiting.contains(number)) else { continue };
+            let Some(number) = number.filter(|number| waiting.contains_key(number)) else { continue };
             if reply.has_no_responders {
                 return Err(Failure::Wait(format!(
                     "no stream of JetStream takes the subject `{}`: create one, or leave `jetstream` out",
@@ -219,14 +233,15 @@ impl Nats {
                 Ok(Ack::Refused { error: Refusal { code, description } }) => {
                     let reason = format!("JetStream refuses the message: {description}");
                     // Other codes say that the stream is full or unavailable, whatever the message is.
-                    return Err(if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) });
+                    let failure = if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) };
+                    (result, refused) = (result.and(Err(failure)), refused + 1);
                 }
                 Ok(Ack::Stored { .. }) => _ = waiting.remove(&number),
                 // Another subscriber to the subject has replied.
                 Err(_) => {}
             }
         }
-        Ok(())
+        result
     }
 }
 
@@ -245,12 +260,19 @@ impl Handler for Nats {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        if self.stored.contains(&event.sequence) {
+            return Ok(Taken::Passed);
+        }
         let mut headers = format!("NATS/1.0\r\nDisruptor-Sequence: {}\r\n", event.sequence);
         if self.stage.jetstream {
             headers += &format!("Nats-Msg-Id: {}\r\n", delivery_id(&self.source, event));
         }
         self.size += event.payload().len();
-        self.messages.push(Message { headers: headers + "\r\n", data: event.payload().to_vec() });
+        self.messages.push(Message {
+            sequence: event.sequence,
+            headers: headers + "\r\n",
+            data: event.payload().to_vec(),
+        });
         Ok(Taken::Passed)
     }
 
@@ -266,6 +288,7 @@ impl Handler for Nats {
             None => self.connect().map_err(|error| self.failed("connect to", &error))?,
         };
         self.publish(&mut client)?;
+        self.stored = self.stored.split_off(&self.messages[0].sequence);
         // After a failure the next attempt connects again, and resolves the name again.
         self.client = Some(client);
         Ok(())
