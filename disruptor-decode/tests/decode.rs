@@ -294,8 +294,8 @@ proptest! {
         format in select(&[Format::Ndjson, Format::Json, Format::Csv, Format::Text, Format::Detect][..]),
         start in select(&["", "a,b\n", "a;b\r\n", "[\n", "{\n"][..]),
         pieces in prop::collection::vec(select(&[
-            "\n", "\n", "\r", "\r\n", ",", ";", "\"", "\"a\"", "\"a\":", " ", "1", "0", ".", "e", "-", "ü", "{}",
-            "{", "}", "[", "]", "true", "\u{FEFF}",
+            "\n", "\n", "\r", "\r\n", ",", ";", "\"", "\"a\"", "\"a\":", " ", "1", "0", ".", "e", "-", "ü",
+            "{}", "{", "}", "[", "]", "true", "\u{FEFF}",
         ][..]), 0..14),
         size in 1_usize..6,
     ) {

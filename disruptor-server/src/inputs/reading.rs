@@ -54,7 +54,7 @@ pub(super) fn with_formats(error: Error) -> Error {
     if error.kind != ErrorKind::NotJson {
         return error;
     }
-    error.help("an event is a JSON value; set `form: csv` for a table, or `form: text` for any lines")
+    error.help("an event is a JSON value; set `format: csv` for a table, or `format: text` for any lines")
 }
 
 /// Extends a checksum by these events.

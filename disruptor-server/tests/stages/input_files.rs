@@ -182,6 +182,18 @@ fn copy_that_lacks_the_last_lines_is_not_read_again() {
 }
 
 #[test]
+fn input_without_its_positions_reuses_no_ids() {
+    within("an input without its positions reuses no ids", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\n");
+        rig.start("a.log", "");
+        rig.expect(&["1"]);
+        rig.while_down(|rig| rig.shell("rm ../a/inputs/log.json; echo 2 > a.log"));
+        rig.expect(&["1", "2"]);
+    });
+}
+
+#[test]
 fn positions_of_the_first_release_are_resumed() {
     // It stored an offset for lines, and for a table only the size at which it was read.
     for (name, text, offset, more, new) in

@@ -76,7 +76,7 @@ impl Follower {
         };
         let recovery =
             stored.as_ref().map(|it| (stream.consumer(Start::At(it.sequence)), stream.committed()));
-        let mut known = stored.unwrap_or_default();
+        let mut known = stored.unwrap_or_else(AllKnown::new);
         known.migrate();
         if known.since == 0 {
             known.since = time(SystemTime::now());

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
 use super::content::Fingerprint;
-use super::entry::{Entry, FileId, Time, Version};
+use super::entry::{Entry, FileId, Time, Version, time};
 use super::listing::Archive;
 use crate::auth::digest;
 
@@ -142,6 +142,12 @@ pub(super) struct AllKnown {
 }
 
 impl AllKnown {
+    /// Numbers begin at the time in microseconds. An earlier input of the same name has used lower ones, and
+    /// the stream would drop events with its ids as duplicates.
+    pub(super) fn new() -> Self {
+        Self { next: time(SystemTime::now()) / 1_000, ..Self::default() }
+    }
+
     /// Completes the positions of the first release. Call it before `published` changes.
     pub(super) fn migrate(&mut self) {
         for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
