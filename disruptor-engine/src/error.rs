@@ -180,6 +180,12 @@ pub enum ControlError {
         /// An agent that comes after it.
         later: String,
     },
+    /// The agent was drained, so it would never get the message.
+    #[error("agent `{agent}` was drained: it starts again only with its engine")]
+    Drained {
+        /// The agent.
+        agent: String,
+    },
     /// The message can't be published.
     #[error(transparent)]
     Publish(#[from] PublishError),

@@ -48,8 +48,8 @@ const LABELS = {
  * @param {Alert} alert
  */
 export function label(alert) {
-  const isPaused = alert.kind === "stopped" && alert.stage;
-  const what = isPaused ? "is paused" : (LABELS[alert.kind] ?? alert.text);
+  const isAgent = alert.kind === "stopped" && alert.stage;
+  const what = isAgent ? "is stopped" : (LABELS[alert.kind] ?? alert.text);
   const separator = alert.kind === "dead_letters" ? ": " : " ";
   return alert.stage ? `${alert.stage}${separator}${what}` : what;
 }

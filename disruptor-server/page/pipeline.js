@@ -29,7 +29,7 @@ const MARKS = {
   backlog: "behind",
   failing: "failing",
   slow: "slow",
-  stopped: "paused",
+  stopped: "stopped",
   dead_letters: "events failed",
 };
 

@@ -174,6 +174,10 @@ impl<M: MessageType> Engine<M> {
             let known = self.order.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
         };
+        let is_drained = |it: &Arc<Shared>| it.progress.state() == AgentState::Stopped && !it.stops();
+        if control == Control::Reload && self.agents.iter().filter(|it| it.agent == agent).all(is_drained) {
+            return Err(ControlError::Drained { agent: agent.to_owned() });
+        }
         match &self.backend {
             Backend::Durable(stream, _) => {
                 let text = control.text(&self.order[index].0);

@@ -186,6 +186,19 @@ fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
 }
 
 #[test]
+fn a_drained_agent_is_reported_and_cannot_be_restarted() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let engine = Engine::builder().agent(agent("sum")).agent(agent("next").after("sum"));
+    let engine = Arc::new(engine.durable(scratch.path().join("engine.data")).start().expect("started"));
+    let server = builder(&scratch).agents(Arc::clone(&engine)).start().expect("started");
+    let _ = engine.control("sum", Control::Drain).expect("sent");
+    let _ = engine.publisher().publish(1).expect("published");
+    until("it is reported", || alerts(server.address(), "") == ["warning stopped agents/sum"]);
+    assert!(curl(server.address(), "/api/v1/agents/sum/restart", "").expect(409).text().contains("drained"));
+    curl(server.address(), "/api/v1/agents/next/restart", "").expect(202);
+}
+
+#[test]
 fn names_never_clash() {
     let scratch = tempfile::tempdir().expect("a directory");
     let engine = Arc::new(Engine::builder().agent(agent("risk")).start().expect("started"));

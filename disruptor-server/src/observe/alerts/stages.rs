@@ -93,18 +93,24 @@ impl Stage<'_> {
     /// Reports for an embedded source what the state and the dead letters of a served pipeline tell.
     fn embedded(&self) -> Option<Finding> {
         let (name, dead) = (&self.status.name, self.dead);
-        if self.source.is_served() {
-            None
-        } else if self.details.supervised.as_ref().is_some_and(|agent| agent.state == AgentState::Paused) {
-            let (text, help) =
-                (format!("{name} is paused"), "Its messages wait until the program resumes it.");
-            Some(Finding::new(AlertLevel::Warning, AlertKind::Stopped, text, help))
-        } else {
-            let events = if dead == 1 { "an event".to_owned() } else { format!("{dead} events") };
-            let text = format!("{name} gave up on {events}{}", self.error());
-            let finding = Finding::new(AlertLevel::Warning, AlertKind::DeadLetters, text, self.remedy());
-            (dead > 0).then(|| finding.with_events(dead))
-        }
+        let warning = |kind, text, help: &str| Finding::new(AlertLevel::Warning, kind, text, help);
+        Some(match self.details.supervised.as_ref().map(|agent| agent.state) {
+            _ if self.source.is_served() => return None,
+            Some(AgentState::Paused) => {
+                let help = "Its messages wait until the program resumes it.";
+                warning(AlertKind::Stopped, format!("{name} is paused"), help)
+            }
+            Some(AgentState::Stopped) => {
+                let help = "It starts again only with its engine.";
+                warning(AlertKind::Stopped, format!("{name} was drained, and handles no messages"), help)
+            }
+            _ if dead > 0 => {
+                let events = if dead == 1 { "an event".to_owned() } else { format!("{dead} events") };
+                let text = format!("{name} gave up on {events}{}", self.error());
+                warning(AlertKind::DeadLetters, text, &self.remedy()).with_events(dead)
+            }
+            _ => return None,
+        })
     }
 
     fn halted(&self) -> Option<&str> {
