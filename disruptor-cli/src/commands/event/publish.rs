@@ -137,22 +137,29 @@ impl Publish {
             }
             return self.publish_input(shared, io::stdin());
         }
-        let pipeline = client::pipeline_patiently(shared, &self.pipeline, PATIENCE)?;
+        let impatient = client::connect(shared)?.pipeline(&self.pipeline);
+        let patient = client::connect_patiently(shared, PATIENCE)?.pipeline(&self.pipeline);
+        let limit = Duration::try_from_secs_f64(self.timeout);
+        let limit = limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
         for (number, data) in self.data.iter().enumerate() {
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
                 || serde_json::from_str::<serde::de::IgnoredAny>(data).is_ok();
             let media = if is_json { "application/json" } else { "text/plain" };
-            let mut message = self.envelope.message(&pipeline);
-            if self.data.len() > 1 {
-                message = message.part(number as u32, Some(number + 1 == self.data.len()));
-            }
-            if let Some(stage) = &self.until {
-                let limit = Duration::try_from_secs_f64(self.timeout);
-                message =
-                    message.until(stage, limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?);
-            }
-            let one = message.publish_bytes(media, data.as_bytes()).map_err(|error| {
+            let publish = |pipeline| {
+                let mut message = self.envelope.message(pipeline);
+                if self.data.len() > 1 {
+                    message = message.part(number as u32, Some(number + 1 == self.data.len()));
+                }
+                if let Some(stage) = &self.until {
+                    message = message.until(stage, limit);
+                }
+                message.publish_bytes(media, data.as_bytes())
+            };
+            // A wrong address ends this at once. Later events wait for the server.
+            let first = (number == 0).then(|| publish(&impatient));
+            let first = first.filter(|result| !matches!(result, Err(error) if error.status() == Some(429)));
+            let one = first.unwrap_or_else(|| publish(&patient)).map_err(|error| {
                 let mut failure = Failure::from(error);
                 failure.stored += stored;
                 failure
