@@ -62,7 +62,11 @@ pub trait Agent<M: MessageType> {
     /// Returns an error if the state can't be read. A durable agent then [halts](crate::AgentStatus::halted).
     fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
         let _ = state;
-        Err("the agent has a saved state, so it must implement `load`".into())
+        Err(std::io::Error::new(
+            std::io::ErrorKind::Unsupported,
+            "the agent has a saved state, so it must implement `load`",
+        )
+        .into())
     }
 }
 

@@ -22,7 +22,7 @@ use super::places::{Cores, Places};
 use super::publisher::{StreamPublisher, Target};
 use super::routing::{Route, Taken};
 use super::shared::Shared;
-use super::{Backend, Engine, MessageType, TypedPublisher, durable, memory};
+use super::{Backend, Engine, MessageType, TypedPublisher, durable, memory, resize};
 use crate::{Error, Options, Start};
 
 /// Collects the agents of an [`Engine`].
@@ -174,6 +174,9 @@ impl<M: MessageType> EngineBuilder<M> {
         for options in self.agents {
             let options = Arc::new(options);
             let names = &workers[&options.name];
+            if options.workers.is_some() {
+                resize::apply(&stream, &options.name, workers)?;
+            }
             let consumers = names.iter().map(|name| stream.named(name, Start::First));
             let mut consumers = consumers.collect::<Result<Vec<_>, _>>()?;
             let first = consumers.iter().map(|consumer| consumer.next_sequence()).min().unwrap_or(0);
@@ -186,6 +189,8 @@ impl<M: MessageType> EngineBuilder<M> {
                 let shared = Arc::new(Shared::new(name, &options.name, started, Some(consumer.stopper())));
                 let route = Route::new(Arc::clone(&options), (index, names.len()), Arc::clone(&taken));
                 let output = engine.output(&options, &shared);
+                // Until its thread has found out, an agent may have messages to replay.
+                shared.progress.set_starting(consumer.next_sequence() > 0);
                 let setup = durable::Setup {
                     options: Arc::clone(&options),
                     route,

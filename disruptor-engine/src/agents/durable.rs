@@ -35,8 +35,16 @@ pub(super) struct Setup<M: MessageType> {
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
     let (options, progress) = (Arc::clone(&setup.options), Arc::clone(&setup.shared.progress));
     let stream = Arc::clone(&consumer.core);
-    let task =
-        Durable { setup, stream, agent: None, message: M::default(), plan: None, pause: None, resumed: None };
+    let task = Durable {
+        setup,
+        stream,
+        agent: None,
+        message: M::default(),
+        is_decoded: false,
+        plan: None,
+        pause: None,
+        resumed: None,
+    };
     Supervisor::new(task, consumer, options.retry(), Arc::clone(&progress))
         .events_per_snapshot(options.messages_per_snapshot)
         .run();
@@ -49,6 +57,8 @@ struct Durable<M: MessageType> {
     /// `None` after a failure, which may have left its state half changed.
     agent: Option<Box<dyn Agent<M>>>,
     message: M,
+    /// Whether `message` is the one that was taken last.
+    is_decoded: bool,
     /// What the last control message asks for.
     plan: Option<Plan>,
     /// The control message that pauses the agent, and a reader that looks for the end of the pause. The
@@ -120,7 +130,14 @@ impl<M: MessageType> Task for Durable<M> {
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
         let Setup { options, route, codec, output, shared } = &mut self.setup;
+        self.is_decoded = false;
         if options.given_up.contains(&sequence) {
+            if is_replay {
+                shared
+                    .progress
+                    .set_error(format!("the replay has left out message {sequence}, as `give_up_on` says"));
+                return Ok(Taken::Skipped);
+            }
             return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
         }
         catch(|| (codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
@@ -129,6 +146,7 @@ impl<M: MessageType> Task for Durable<M> {
                  dead letter with `AgentOptions::give_up_on({sequence})`"
             ))
         })?;
+        self.is_decoded = true;
         if !route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
@@ -142,7 +160,13 @@ impl<M: MessageType> Task for Durable<M> {
             catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
         {
             self.agent = None;
-            return Err(output.fail(reason));
+            let hint = format!(" (`AgentOptions::give_up_on({sequence})` leaves it out of the state)");
+            let failure = output.fail(if is_replay { reason + &hint } else { reason });
+            if shared.outbox() > 0 {
+                // Nothing empties the outbox during the backoff, and the next attempt needs its room.
+                output.sync(&self.stream)?;
+            }
+            return Err(failure);
         }
         if is_replay {
             shared.progress.add(1, 0);
@@ -156,8 +180,7 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn gave_up(&mut self, reason: &str) {
-        // An agent that is still there never got the message, which wasn't decoded.
-        if let (None, Some(hook)) = (&self.agent, &self.setup.options.on_dead_letter) {
+        if let (true, Some(hook)) = (self.is_decoded, &self.setup.options.on_dead_letter) {
             hook(&self.message, reason);
         }
     }

@@ -19,6 +19,7 @@ mod places;
 #[cfg(feature = "profile")]
 mod profile;
 mod publisher;
+mod resize;
 mod routing;
 mod shared;
 

@@ -125,8 +125,8 @@ impl<M: MessageType> AgentOptions<M> {
     }
 
     /// Makes the message with this sequence a dead letter without decoding or handling it. This is the way
-    /// past a message at which a durable agent has [halted](crate::AgentStatus::halted). An engine in memory
-    /// ignores it.
+    /// past a message at which a durable agent has [halted](crate::AgentStatus::halted). A message that was
+    /// handled before is only left out of replays. An engine in memory ignores this.
     pub fn give_up_on(mut self, message: Sequence) -> Self {
         self.given_up.push(message);
         self

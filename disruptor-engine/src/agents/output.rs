@@ -151,6 +151,16 @@ impl<M: MessageType> Output<M> {
             self.failed = (self.cause, published);
             self.cause = -1;
         }
+        let full = format!(
+            "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
+             `EngineBuilder::ring`",
+            self.room
+        );
+        let reason = if self.outbox.len() < self.room {
+            reason
+        } else {
+            reason.replace(&PublishError::Full.to_string(), &full)
+        };
         if std::mem::take(&mut self.is_excused) { Failure::Wait(reason) } else { Failure::Attempt(reason) }
     }
 

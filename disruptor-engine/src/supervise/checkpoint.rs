@@ -3,8 +3,10 @@
 //! A snapshot has the sequence that it belongs to, which is at most the stored position. The events between
 //! the two are replayed. The position doesn't move back for that, so they aren't counted or passed on again.
 
+use std::io;
 use std::time::Instant;
 
+use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
 
 use super::retry::wait;
@@ -60,20 +62,26 @@ impl<T: Task> Supervisor<T> {
     /// Starts the task. One with state gets its snapshot, and the consumer goes back to where that ends.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
         let has_state = self.task.start(self.handled.position)?;
-        self.consumer.next = if has_state { self.restore()? } else { self.handled.position };
+        let restored = self.restore(has_state)?;
+        self.consumer.next = restored.unwrap_or(self.handled.position);
         (self.snapshots.next, self.snapshots.taken) = (self.consumer.next, 0);
-        self.has_state = Some(has_state);
+        self.has_state = Some(restored.is_some());
         self.progress.set_starting(false);
         Ok(())
     }
 
-    /// Returns the first event that the task's state lacks.
-    fn restore(&mut self) -> Result<Sequence, Failure> {
+    /// Returns the first event that the task's state lacks, or `None` if it has no state. A task that shows
+    /// none while it is empty has state all the same if it can load a snapshot.
+    fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         let snapshot = self.named.load_snapshot().map_err(|error| match error {
-            Error::Damaged { reason, .. } => self.snapshot_error(reason),
+            Error::Damaged { reason, .. } => self.snapshot_error(reason, has_state),
             other => wait(other),
         })?;
+        if snapshot.is_none() && !has_state {
+            self.progress.set_replaying(0);
+            return Ok(None);
+        }
         let next = snapshot.as_ref().map_or(self.origin(), |(next, _)| *next);
         self.progress.set_replaying(position - next);
         let Some((_, state)) = snapshot else {
@@ -82,14 +90,24 @@ impl<T: Task> Supervisor<T> {
                 return Err(self.gap_error(next, first));
             }
             // It keeps retention from removing the events that a replay needs.
-            return self.save_snapshot(next).map(|()| next);
+            return self.save_snapshot(next).map(|()| Some(next));
         };
-        catch(|| self.task.load(&state)).map_err(|reason| self.snapshot_error(&reason))?;
+        let is_unsupported = |error: &BoxError| {
+            error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
+        };
+        let is_loaded = catch(|| match self.task.load(&state) {
+            Err(error) if !has_state && is_unsupported(&error) => Ok(false),
+            loaded => loaded.map(|()| true),
+        });
+        if !is_loaded.map_err(|reason| self.snapshot_error(&reason, has_state))? {
+            self.progress.set_replaying(0);
+            return Ok(None);
+        }
         if next > position {
             // Whoever saved it didn't get to store the position.
             self.advance(Mark { position: next, counts: counts.fit(next) });
         }
-        Ok(next)
+        Ok(Some(next))
     }
 
     /// Returns the first event that the task ever got.
@@ -101,9 +119,9 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.tail().first_sequence().map_err(wait)
     }
 
-    fn snapshot_error(&self, reason: &str) -> Failure {
+    fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
         let (path, next) = (self.named.snapshot_path(), self.named.snapshot().unwrap_or(0));
-        let otherwise = if self.first_event().is_ok_and(|first| first <= self.origin()) {
+        let otherwise = if replays && self.first_event().is_ok_and(|first| first <= self.origin()) {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
             format!("restore {} from a backup, or {}", path.display(), self.start_over())
@@ -143,6 +161,7 @@ impl<T: Task> Supervisor<T> {
 
     #[inline]
     pub(super) fn checkpoint_if_due(&mut self, now: Instant) -> Result<(), Failure> {
+        self.notice_state()?;
         if self.has_state == Some(true) && self.snapshots.is_due(self.consumer.next) {
             self.checkpoint()?;
         }
@@ -152,8 +171,23 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
+    /// Saves the first snapshot of a task that had none while it was empty. Only this one is saved before its
+    /// position, because nothing else tells a later start that the task has state.
+    #[inline]
+    fn notice_state(&mut self) -> Result<(), Failure> {
+        if self.has_state == Some(false) && self.task.save().is_some() {
+            let next = self.consumer.next;
+            self.task.sync()?;
+            self.save_snapshot(next)?;
+            (self.has_state, self.snapshots.next, self.snapshots.taken) = (Some(true), next, 0);
+            self.store()?;
+        }
+        Ok(())
+    }
+
     /// Stores the position, and then a snapshot if the state has changed.
     pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
+        self.notice_state()?;
         self.store()?;
         let next = self.consumer.next;
         if self.has_state == Some(true) && next != self.snapshots.next {

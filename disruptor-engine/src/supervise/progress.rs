@@ -146,7 +146,7 @@ impl Progress {
         self.replaying.store(events.max(0).unsigned_abs(), Ordering::Relaxed);
     }
 
-    pub(super) fn set_starting(&self, is_starting: bool) {
+    pub(crate) fn set_starting(&self, is_starting: bool) {
         lock(&self.life).is_starting = is_starting;
     }
 

@@ -69,7 +69,6 @@ impl<T: Task> Supervisor<T> {
         consumer.confirm_by_hand();
         let named = consumer.named.clone().expect("create the consumer with `Stream::named`");
         let (position, counts) = named.counts().expect("a consumer that reads has a position");
-        progress.set_starting(position > 0);
         Self {
             task,
             stopper: consumer.stopper(),
@@ -192,8 +191,11 @@ impl<T: Task> Supervisor<T> {
             next if self.has_state.is_some() => next,
             _ => -1,
         };
-        // A state that includes events of the failed batch would get them twice.
-        if self.task.needs_restart() || self.has_state == Some(true) && batch.taken > 0 {
+        // A state that the failed batch has touched would get its events twice.
+        if self.task.needs_restart()
+            || self.has_state == Some(true)
+                && (batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_)))
+        {
             self.has_state = None;
         }
         let mut halts = matches!(failure.cause(), Failure::Halt(_));
@@ -205,7 +207,8 @@ impl<T: Task> Supervisor<T> {
                 waits = !failure.is_permanent();
             }
             Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
-                if sequence < self.handled.position && !failure.is_permanent() {
+                if sequence < self.handled.position {
+                    // Downstream consumers have it already, so it can't become a dead letter.
                     (halts, reason) = (true, self.replay_error(sequence, &reason));
                 } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
                     reason = format!("{reason}; it can't become a dead letter: {}", error.reason());

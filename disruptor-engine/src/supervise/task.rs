@@ -54,7 +54,8 @@ pub trait Task {
     /// Returns a snapshot of the state, or `None` if only a replay can rebuild it.
     fn save(&self) -> Option<Vec<u8>>;
 
-    /// Restores a snapshot. An error halts the task.
+    /// Restores a snapshot. An error halts the task, except that one without state may return
+    /// [`Unsupported`](std::io::ErrorKind::Unsupported) to ignore the snapshot.
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
 
     /// Begins a batch, or asks for something else.

@@ -1,5 +1,6 @@
 //! The state of durable agents: new builds, lost snapshots, long replays, and agents that outlive their engine.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{
-    Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Start, Stream,
+    Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Start, Stream, WhenFull,
 };
 use disruptor_journal::{Decode, Encode, Encoder};
 use progress::{LONG, until, within};
@@ -196,9 +197,9 @@ fn outputs_are_published_once_however_long_the_replay() {
             finish(start(scratch.path(), Options::new().id_window(1), agent), numbers)
         };
         assert_eq!(run(0..50), 150);
-        fs::remove_file(scratch.path().join("consumers/echo_0/snapshot")).expect("removed");
+        fs::remove_file(scratch.path().join("consumers/echo_1/snapshot")).expect("removed");
         assert_eq!(run(50..51), 153, "the position is ahead of the state");
-        fs::remove_dir_all(scratch.path().join("consumers/echo_1")).expect("removed");
+        fs::remove_dir_all(scratch.path().join("consumers/echo_0")).expect("removed");
         assert_eq!(run(51..52), 156, "the outputs are ahead of the position");
     });
 }
@@ -270,4 +271,130 @@ fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() 
     let mut new = stream.named("billing", Start::First).expect("joined");
     assert_eq!(new.load_snapshot().expect("readable").as_deref(), Some(&b"first"[..]));
     assert!(stream.dead_letters().expect("the old consumer doesn't lock them").is_empty());
+}
+
+#[test]
+fn another_number_of_workers_loses_no_message_and_is_refused_with_state() {
+    within("another number of workers loses no message", || {
+        for (before, after) in [(3, 2), (2, 3)] {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let (sender, handled) = channel();
+            let check = |workers, fails_at| {
+                let sender = sender.clone();
+                let handle = move |number: &u64, _: &mut Context<'_, u64>| {
+                    if Some(*number) == fails_at { Err("not yet".into()) } else { Ok(sender.send(*number)?) }
+                };
+                AgentOptions::stateless("check", handle).workers(workers).attempts(u32::MAX)
+            };
+            let mut engine = start(scratch.path(), Options::new(), check(before, Some(before as u64 - 1)));
+            let _ = engine.publisher().publish_batch(0..12).expect("published");
+            until("all but one are done", || {
+                engine.agents().iter().filter(|it| it.position < 12).count() == 1
+            });
+            engine.stop(LONG).expect("nobody is busy");
+            drop(engine);
+            let engine = start(scratch.path(), Options::new(), check(after, None));
+            assert_eq!(engine.stream().expect("it is durable").consumers().len(), after);
+            finish(engine, 12..13);
+            assert_eq!(handled.try_iter().collect::<BTreeSet<_>>(), (0..13).collect());
+        }
+        let scratch = tempfile::tempdir().expect("a directory");
+        let agent = |workers| echo("echo", None).0.workers_by_key(workers, |number| *number);
+        finish(start(scratch.path(), Options::new(), agent(2)), 0..5);
+        let error = Engine::builder().agent(agent(3)).durable(scratch.path()).start().expect_err("refused");
+        assert!(error.to_string().contains("divided among 2 workers"), "{error}");
+    });
+}
+
+/// Adds up numbers, and has no snapshot before the first. It fails once at each number from `fails_from` on.
+struct Lazy {
+    sum: Option<u64>,
+    shown: Arc<AtomicU64>,
+    fails_from: Arc<AtomicU64>,
+}
+
+impl Agent<u64> for Lazy {
+    fn handle(&mut self, number: &u64, _: &mut Context<'_, u64>) -> Result<(), BoxError> {
+        if self.fails_from.fetch_max(number + 1, Ordering::Relaxed) <= *number {
+            return Err("the first attempt".into());
+        }
+        self.shown.store(*self.sum.insert(self.sum.unwrap_or(0) + number), Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        self.sum.map(|sum| sum.to_le_bytes().to_vec())
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
+        self.sum = Some(u64::from_le_bytes(state.try_into()?));
+        Ok(())
+    }
+}
+
+#[test]
+fn an_agent_without_a_snapshot_at_first_keeps_its_state_and_one_without_load_ignores_it() {
+    within("an agent without a snapshot at first keeps its state", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let (sum, fails_from) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(3)));
+        for (numbers, expected) in [(1..5, 10), (5..6, 15)] {
+            let (shown, fails_from) = (Arc::clone(&sum), Arc::clone(&fails_from));
+            let make =
+                move || Lazy { sum: None, shown: Arc::clone(&shown), fails_from: Arc::clone(&fails_from) };
+            finish(start(scratch.path(), Options::new(), AgentOptions::new("sum", make)), numbers);
+            assert_eq!(sum.load(Ordering::Relaxed), expected);
+        }
+        let (sender, handled) = channel();
+        let handle = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
+        finish(start(scratch.path(), Options::new(), AgentOptions::stateless("sum", handle)), 6..7);
+        assert_eq!(handled.try_iter().collect::<Vec<_>>(), [6]);
+    });
+}
+
+#[test]
+fn giving_up_in_a_replay_makes_no_dead_letter_of_what_was_passed_on() {
+    within("giving up in a replay makes no dead letter", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        assert_eq!(run::<2>(scratch.path(), &[&[2, 10, 1], &[1, 20]], &[]), Ok((30, 1)));
+        fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
+        assert!(run::<1>(scratch.path(), &[], &[]).expect_err("halted").contains("give_up_on(0)"));
+        assert_eq!(run::<1>(scratch.path(), &[], &[0]), Ok((20, 0)));
+        assert!(!scratch.path().join("dead").exists());
+    });
+}
+
+#[test]
+fn a_panic_in_a_filter_makes_a_dead_letter_that_the_hook_gets() {
+    within("a panic in a filter makes a dead letter", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        for engine in [Engine::builder(), Engine::builder().durable(scratch.path())] {
+            let (sender, dead) = channel();
+            let agent = AgentOptions::stateless("check", |_: &u64, _: &mut Context<'_, u64>| Ok(()))
+                .accepts(|number| 6 / (number ^ 2) > 0)
+                .attempts(1)
+                .on_dead_letter(move |number, _| _ = sender.send(*number));
+            let mut engine = engine.agent(agent).start().expect("started");
+            let _ = engine.publisher().publish_batch(1..4).expect("published");
+            until("it is idle", || engine.is_idle());
+            engine.stop(LONG).expect("nobody is busy");
+            assert_eq!(dead.try_iter().collect::<Vec<_>>(), [2]);
+        }
+    });
+}
+
+#[test]
+fn a_full_outbox_is_emptied_before_the_backoff() {
+    within("a full outbox is emptied before the backoff", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let flood = AgentOptions::stateless("flood", |number: &u64, context: &mut Context<'_, u64>| {
+            Ok((0..100_000 * u64::from(*number == 0)).try_for_each(|_| context.publish(1))?)
+        });
+        let flood = flood.outbox(20, WhenFull::Fail).pauses(LONG, LONG);
+        let engine = start(scratch.path(), Options::new().ring(4), flood);
+        let _ = engine.publisher().publish(0).expect("published");
+        until("it has failed", || engine.agents()[0].errors > 0);
+        let status = engine.agents().remove(0);
+        assert!(status.last_error.as_ref().expect("one").contains("outbox of 20 messages"), "{status:?}");
+        assert_eq!(status.outbox, 0);
+    });
 }

@@ -20,7 +20,6 @@ pub(super) struct Worker {
     name: String,
     recipe: Recipe,
     handler: Option<Box<dyn Handler>>,
-    has_state: bool,
     /// The filters and maps upstream of this stage.
     view: View,
     progress: Arc<Progress>,
@@ -43,7 +42,6 @@ impl Worker {
             name: name.to_owned(),
             recipe,
             handler: None,
-            has_state: false,
             view,
             progress: Arc::clone(progress),
             batch: None,
@@ -72,8 +70,7 @@ impl Task for Worker {
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
         // The old handler may hold what the new one needs.
         self.handler = None;
-        self.has_state = self.handler.insert((self.recipe.make)()?).has_state();
-        Ok(self.has_state)
+        Ok(self.handler.insert((self.recipe.make)()?).has_state())
     }
 
     fn needs_restart(&self) -> bool {
@@ -116,7 +113,7 @@ impl Task for Worker {
         );
         let handler = self.handler.as_mut().expect(STARTED);
         let taken = span.in_scope(|| handler.take(&self.view.see(event)));
-        if taken.is_err() && self.has_state {
+        if taken.is_err() && handler.has_state() {
             // Its state may be half changed.
             self.handler = None;
         } else if !span.is_disabled() {

@@ -61,7 +61,11 @@ pub trait Stage: Send {
     /// An error halts the stage, and its status names the way out.
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let _ = snapshot;
-        Err("the stage has a snapshot, so it must implement `load`".into())
+        Err(std::io::Error::new(
+            std::io::ErrorKind::Unsupported,
+            "the stage has a snapshot, so it must implement `load`",
+        )
+        .into())
     }
 
     /// Whether the stage has state. Without snapshots, each start replays all events to rebuild it.

@@ -61,7 +61,7 @@ pub(crate) trait Handler: Send {
 
     /// Restores a snapshot.
     fn load(&mut self, _snapshot: &[u8]) -> Result<(), BoxError> {
-        Err("this kind of stage has no state".into())
+        Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "this kind of stage has no state").into())
     }
 }
 

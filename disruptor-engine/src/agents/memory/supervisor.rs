@@ -63,7 +63,8 @@ pub(crate) fn run<M: MessageType>(mut place: Place<M>, mut poller: AgentPoller<M
             Ok(End::Reload) => continue,
             Err(reason) => reason,
         };
-        let (message, failure) = (progress.message(), place.output.fail(reason.clone()));
+        let (message, failure) = (progress.message(), place.output.fail(reason));
+        let reason = failure.reason().to_owned();
         progress.fail(reason.clone(), false);
         if let Some(message) = message.filter(|message| retry.gives_up(&failure, *message)) {
             shared.give_up(message, place.ring);
@@ -88,18 +89,18 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     mut agent: A,
     poller: &mut AgentPoller<M>,
 ) -> Result<End, BoxError> {
-    let has_state = agent.save().is_some();
+    let mut has_state = place.state.is_some() || agent.save().is_some();
     place.route.check(has_state)?;
     if let Some(state) = &place.state {
         agent.load(state)?;
     }
-    let gets_all = !has_state && place.before.is_empty() && place.route.takes_all();
+    let gets_all = place.before.is_empty() && place.route.takes_all();
     let mut since_saved = 0;
     let (mut rests, mut is_busy) = (poller.rests(), false);
     while !place.shared.stops() {
         let limit = if place.output.flush()? { LONGEST_WAIT } else { OUTBOX_PAUSE };
         let shared = Arc::clone(&place.shared);
-        let is_simple = gets_all && place.dead.is_none();
+        let is_simple = gets_all && !has_state && place.dead.is_none();
         let mut batch = Batch {
             place: &mut *place,
             agent: &mut agent,
@@ -113,6 +114,11 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         let polled = poller.take(BATCH).poll(batch.deliver(is_simple));
         let control = batch.control;
         drop(batch);
+        if !has_state && polled.is_ok() {
+            // An agent may have no snapshot while it is empty.
+            place.state = agent.save();
+            has_state = place.state.is_some();
+        }
         match polled {
             Ok(Poll::Handled(messages)) => {
                 if messages < BATCH {
@@ -208,6 +214,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if let Some(age) = notes.age(sequence, self.begun) {
             self.handled.progress.measure(age, 1);
         }
+        // The filter and the key are the user's code, too.
+        self.handled.progress.begin_message(sequence);
         if is_dead(dead, sequence, message, options)
             || before.iter().any(|before| before.gave_up_on(sequence))
             || !route.takes(sequence, message)
@@ -235,7 +243,11 @@ fn is_dead<M: MessageType>(
 ) -> bool {
     let Some((_, reason)) = dead.take_if(|(dead, _)| *dead == sequence) else { return false };
     if let Some(hook) = &options.on_dead_letter {
-        hook(message, &reason);
+        // A hook that panics doesn't bring the message back.
+        let _ = catch(|| {
+            hook(message, &reason);
+            Ok(())
+        });
     }
     true
 }

@@ -1,0 +1,39 @@
+//! Changes the number of a durable agent's workers without losing a message.
+
+use super::builder::Workers;
+use crate::consumer::Start;
+use crate::error::Error;
+use crate::stream::Stream;
+
+/// If the agent had another number of workers before, lets all resume where the slowest one was: each message
+/// may belong to another worker from now on.
+pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
+    let names = &workers[agent];
+    let is_of_other =
+        |name: &String| workers.iter().any(|(other, names)| other != agent && names.contains(name));
+    let old: Vec<_> = (0..)
+        .map(|index| format!("{agent}_{index}"))
+        .take_while(|name| !is_of_other(name))
+        .map_while(|name| stream.core().consumers.get(&name).filter(|it| it.position().is_some()))
+        .collect();
+    let Some(first) =
+        old.iter().filter_map(|worker| worker.position()).min().filter(|_| old.len() != names.len())
+    else {
+        return Ok(());
+    };
+    // Workers that have handled nothing are those of a first start that was interrupted.
+    let has_state = old.iter().any(|worker| worker.snapshot().is_some());
+    if has_state && old.iter().filter_map(|worker| worker.counts()).any(|(_, it)| it.total() > it.expired) {
+        let problem = format!(
+            "its state is divided among {} workers: keep that number, or rename the agent to rebuild its state \
+             from the log",
+            old.len()
+        );
+        return Err(Error::Agent { agent: agent.to_owned(), problem });
+    }
+    // Old workers move first and are removed last, so that an interrupted change is noticed again.
+    for name in names {
+        stream.named(name, Start::At(first))?.seek(Start::At(first))?;
+    }
+    old.iter().skip(names.len()).rev().try_for_each(|worker| stream.remove_consumer(&worker.name))
+}
