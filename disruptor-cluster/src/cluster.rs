@@ -12,7 +12,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use crate::blocking::outside_runtime;
-use crate::list::List;
+use crate::listing::List;
 use crate::{Access, Error, Settings};
 
 /// The timeout for JetStream requests.

@@ -11,6 +11,7 @@ mod cluster;
 mod declarations;
 mod error;
 mod list;
+mod listing;
 pub mod membership;
 mod provision;
 pub mod replication;
@@ -23,7 +24,7 @@ pub use blocking::{outside_runtime, unblock};
 pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
-pub use list::{Content, List, Listing, Slot};
+pub use listing::{Content, List, Listing, Slot};
 pub use settings::Settings;
 
 /// Compiles the programs of these pages.

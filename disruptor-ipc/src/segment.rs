@@ -172,8 +172,10 @@ impl Segment {
     }
 
     /// Warns once if a part waits for a process that can't attach, because the file was removed.
+    /// The pipeline must be using the segment.
     pub(crate) fn report_removal(&self) {
-        if !self.has_name() {
+        // In this order, since the last stage removes the file after it has ended.
+        if !self.has_name() && self.running().next().is_some() {
             // This process may never make a call that could return the error, so there is no other way to
             // report it.
             self.removal.call_once(|| {

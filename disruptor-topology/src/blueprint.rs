@@ -1,9 +1,5 @@
 //! The topology that a compiled pipeline carries as a constant.
 
-use std::fmt;
-
-use crate::draw::Drawing;
-
 /// Whether one thread or several may publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Producers {
@@ -97,30 +93,5 @@ impl Topology {
             worker -= stage.workers;
         }
         panic!("there is no thread {thread}: the topology has {} threads, counted from 0", self.threads());
-    }
-
-    /// Draws the topology as text for a terminal; see [`Drawing::text`].
-    #[must_use]
-    pub fn to_text(&self) -> String {
-        Drawing::from(self).text()
-    }
-
-    /// Draws the topology as a Mermaid flowchart; see [`Drawing::mermaid`].
-    #[must_use]
-    pub fn to_mermaid(&self) -> String {
-        Drawing::from(self).mermaid()
-    }
-
-    /// Draws the topology in Graphviz' language, DOT; see [`Drawing::dot`].
-    #[must_use]
-    pub fn to_dot(&self) -> String {
-        Drawing::from(self).dot()
-    }
-}
-
-impl fmt::Display for Topology {
-    /// Writes the text of [`Topology::to_text`].
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.to_text())
     }
 }

@@ -2,7 +2,7 @@
 //! the code.
 #![forbid(unsafe_code)]
 
-mod circles;
+mod cycles;
 mod growth;
 mod page;
 mod source;

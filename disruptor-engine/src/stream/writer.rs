@@ -240,7 +240,16 @@ impl StreamCore {
     }
 
     fn reopen(self: &Arc<Self>, epoch: usize) -> Result<Running<Handlers>, Error> {
-        let journal = open_journal(&self.options, &self.directory)?;
+        // A new journal, or an older copy, would hand out the sequences of acknowledged events again.
+        let path = self.directory.join("journal");
+        let exists = path.try_exists().unwrap_or(true);
+        let journal = exists.then(|| open_journal(&self.options, &self.directory)).transpose()?;
+        let Some(journal) = journal.filter(|journal| journal.next_sequence() >= self.synced()) else {
+            self.signal.record_loss(epoch - 1, self.synced());
+            let reason =
+                "its files were removed or replaced while the stream was open; restore them, and restart";
+            return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
+        };
         let next = journal.next_sequence();
         // Later events never reached the disk, and new events get their sequences.
         lock(&self.ids).forget_from(next);

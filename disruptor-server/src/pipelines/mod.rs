@@ -1,5 +1,6 @@
 //! All pipelines of a server, by name.
 
+mod directory_lock;
 mod hosted;
 mod instance;
 
@@ -12,6 +13,7 @@ use std::{fs, io};
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Options, Stream};
 
+use self::directory_lock::DirectoryLock;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
 use crate::util::{lock, log};
 pub(crate) use hosted::{Claim, Deletion, Hosted};
@@ -99,6 +101,7 @@ pub(crate) trait Replicated: Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Pipelines {
     directory: PathBuf,
+    lock: DirectoryLock,
     kinds: RwLock<StageKinds>,
     open: RwLock<BTreeMap<String, Arc<Hosted>>>,
     /// Why pipelines that exist couldn't be opened.
@@ -125,6 +128,7 @@ impl Pipelines {
                  afterwards, run `chown -R {owner} {path}/`"
             ));
         }
+        let lock = DirectoryLock::take(directory)?;
         let (mut open, mut failed) = (BTreeMap::new(), BTreeMap::new());
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -146,6 +150,7 @@ impl Pipelines {
         }
         Ok(Self {
             directory: directory.to_owned(),
+            lock,
             kinds: RwLock::new(kinds),
             open: RwLock::new(open),
             failed: Mutex::new(failed),
@@ -391,6 +396,7 @@ impl Pipelines {
             busy.extend(hosted.pipeline.stop(left).into_iter().map(|stage| format!("{name}/{stage}")));
             hosted.pipeline.stream().clone().close();
         }
+        self.lock.release();
         busy
     }
 }

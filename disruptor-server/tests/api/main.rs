@@ -6,6 +6,7 @@ mod client;
 mod agents;
 mod browsers;
 mod codes;
+mod directory;
 mod followers;
 mod http;
 mod idempotency;

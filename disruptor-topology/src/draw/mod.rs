@@ -7,6 +7,7 @@ mod shape;
 mod text;
 
 use std::borrow::Cow;
+use std::fmt;
 
 use crate::{
     blueprint::{Producers, Topology},
@@ -164,6 +165,33 @@ fn plain(text: &str) -> Cow<'_, str> {
     }
     let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     Cow::Owned(text.chars().map(escape).collect())
+}
+
+impl Topology {
+    /// Draws the topology as text for a terminal; see [`Drawing::text`].
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        Drawing::from(self).text()
+    }
+
+    /// Draws the topology as a Mermaid flowchart; see [`Drawing::mermaid`].
+    #[must_use]
+    pub fn to_mermaid(&self) -> String {
+        Drawing::from(self).mermaid()
+    }
+
+    /// Draws the topology in Graphviz' language, DOT; see [`Drawing::dot`].
+    #[must_use]
+    pub fn to_dot(&self) -> String {
+        Drawing::from(self).dot()
+    }
+}
+
+impl fmt::Display for Topology {
+    /// Writes the text of [`Topology::to_text`].
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.to_text())
+    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! The top modules of the runtime and the journal depend on each other in one direction, so that each can be
-//! read after those that it uses.
+//! The top modules of each crate depend on each other in one direction, so that each can be read after those
+//! that it uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// For each module, those that it uses.
 type Uses = BTreeMap<String, BTreeSet<String>>;
@@ -15,7 +15,7 @@ fn read(folder: &Path, module: Option<&str>, uses: &mut Uses) {
         let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
         let module = module.unwrap_or(&name);
         // Models use everything, and tests may.
-        if ["lib", "model"].contains(&module) || name == "tests" {
+        if ["lib", "main", "model"].contains(&module) || name == "tests" {
             continue;
         }
         if path.is_dir() {
@@ -46,8 +46,8 @@ fn used(source: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the modules that are part of a circle, or lead to one, with what they use of each other.
-fn circles(mut uses: Uses) -> Uses {
+/// Returns the modules that are part of a cycle, or lead to one, with what they use of each other.
+fn cycles(mut uses: Uses) -> Uses {
     loop {
         let left: BTreeSet<String> = uses.keys().cloned().collect();
         uses.iter_mut()
@@ -60,18 +60,25 @@ fn circles(mut uses: Uses) -> Uses {
 }
 
 #[test]
-fn top_modules_have_no_import_circle() {
-    for package in ["disruptor-runtime", "disruptor-journal"] {
+fn top_modules_have_no_import_cycle() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let children =
+        |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
+    let is_ours =
+        |path: &PathBuf| path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("disruptor-"));
+    let crates = children(root).filter(is_ours).flat_map(|outer| children(outer.clone()).chain([outer]));
+    let crates: Vec<_> = crates.filter(|path| path.join("Cargo.toml").exists()).collect();
+    assert!(crates.len() > 15, "the crates are elsewhere");
+    for package in crates {
         let mut uses = Uses::new();
-        read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(package).join("src"), None, &mut uses);
-        assert!(uses.len() > 10, "the sources of {package} are elsewhere");
-        let circles = circles(uses);
-        assert!(circles.is_empty(), "{package}: move what these share to a module of its own: {circles:#?}");
+        read(&package.join("src"), None, &mut uses);
+        let cycles = cycles(uses);
+        assert!(cycles.is_empty(), "{package:?}: move what these share to a module of its own: {cycles:#?}");
     }
 }
 
 #[test]
-fn a_circle_is_found_through_lists_and_paths() {
+fn a_cycle_is_found_through_lists_and_paths() {
     let source = |source| used(source);
     let uses = |second| {
         Uses::from([
@@ -80,6 +87,6 @@ fn a_circle_is_found_through_lists_and_paths() {
             ("c".to_owned(), source(second)),
         ])
     };
-    assert!(circles(uses("use super::a;")).is_empty());
-    assert_eq!(circles(uses("use crate::a::A;")).len(), 3);
+    assert!(cycles(uses("use super::a;")).is_empty());
+    assert_eq!(cycles(uses("use crate::a::A;")).len(), 3);
 }

@@ -1,0 +1,124 @@
+//! The cluster's list of pipelines, as it was read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use async_nats::jetstream::message::StreamMessage;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The header that makes a message a delete marker.
+pub(crate) const OPERATION: &str = "KV-Operation";
+
+/// A [declaration](crate::Declaration), with the data needed to restore it if NATS loses it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Listing {
+    /// Distinguishes the pipeline from others with the same name.
+    pub id: u64,
+    /// The definition, which is opaque to this crate.
+    pub definition: String,
+    /// When the definition was set, in microseconds since 1970. It increases with each change, even if clocks
+    /// go backwards.
+    #[serde(default)]
+    pub changed_micros: u64,
+    /// Whether a node has seen an event of this pipeline.
+    #[serde(default)]
+    pub has_events: bool,
+}
+
+impl Listing {
+    /// Returns the listing of a new pipeline.
+    #[must_use]
+    pub fn new(definition: &str) -> Self {
+        Self { has_events: false, ..Self::of_replica(fastrand::u64(1..), "") }.changed_to(definition)
+    }
+
+    /// Returns a listing for a replica that has none stored. Its definition ranks as the oldest, and it is
+    /// assumed to have events.
+    #[must_use]
+    pub fn of_replica(id: u64, definition: &str) -> Self {
+        Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
+    }
+
+    /// Returns the listing with a newer definition.
+    #[must_use]
+    pub fn changed_to(&self, definition: &str) -> Self {
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let changed_micros = (now.as_micros() as u64).max(self.changed_micros.saturating_add(1));
+        Self { definition: definition.to_owned(), changed_micros, ..*self }
+    }
+}
+
+/// The list's entry for a name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Content {
+    /// Nothing.
+    #[default]
+    Vacant,
+    /// This pipeline has the name.
+    Declared(Listing),
+    /// The pipeline with this id was deleted. Earlier releases don't record the id.
+    Deleted(Option<u64>),
+}
+
+/// A name's entry in the list, with its metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Slot {
+    /// The entry.
+    pub content: Content,
+    /// When the entry was written, by the clock of NATS, in microseconds since 1970.
+    pub written_micros: u64,
+    /// Whether an earlier release wrote the listing. Those don't record whether there are events.
+    pub is_legacy: bool,
+    pub(crate) revision: u64,
+}
+
+impl Slot {
+    /// Returns the pipeline that has the name.
+    #[must_use]
+    pub fn listing(&self) -> Option<&Listing> {
+        match &self.content {
+            Content::Declared(listing) => Some(listing),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn read(message: &StreamMessage) -> Result<Self, serde_json::Error> {
+        let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
+        let slot = Self { written_micros, revision: message.sequence, ..Self::default() };
+        if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
+            let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+            return Ok(Self { content: Content::Deleted(marker["id"].as_u64()), ..slot });
+        }
+        let value: Value = serde_json::from_slice(&message.payload)?;
+        let (is_legacy, mut listing) = (value["changed_micros"].is_null(), Listing::deserialize(value)?);
+        if is_legacy {
+            listing.changed_micros = written_micros;
+        }
+        Ok(Self { content: Content::Declared(listing), is_legacy, ..slot })
+    }
+}
+
+/// The list of a cluster's pipelines.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct List {
+    /// The names that are or were declared.
+    pub slots: BTreeMap<String, Slot>,
+    /// The names and ids of the pipelines that were deleted.
+    pub tombstones: BTreeSet<(String, u64)>,
+    /// When NATS created the list, in microseconds since 1970.
+    pub created_micros: u64,
+    /// The number of keys, and the number and time of the last change. A rollback alters them, too.
+    pub(crate) version: (u64, u64, i128),
+}
+
+/// Omits the definitions, which can contain secrets.
+impl std::fmt::Debug for List {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("List").field("names", &self.slots.keys()).finish_non_exhaustive()
+    }
+}
