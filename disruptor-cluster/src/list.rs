@@ -10,7 +10,7 @@
 //! bucket's leader, because a stale value from another server would look like a rollback.
 
 use async_nats::jetstream::context::PublishErrorKind;
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::{Info, LastRawMessageErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
 use futures_util::{StreamExt, TryStreamExt, stream};
