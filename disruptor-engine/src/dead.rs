@@ -81,8 +81,8 @@ impl Consumer {
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;
-        // Not inside the guard: on a full disk this waits, and closing the stream would wait with it. The dead
-        // letters have a lock of their own.
+        // Not inside the guard: on a full disk this waits, and closing the stream would wait with it. The
+        // dead letters have a lock of their own.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");

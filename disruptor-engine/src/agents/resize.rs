@@ -25,8 +25,8 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
     if has_state && old.iter().filter_map(|worker| worker.counts()).any(|(_, it)| it.total() > it.expired) {
         let problem = format!(
-            "its state is divided among {} workers: keep that number, or rename the agent to rebuild its state \
-             from the log",
+            "its state is divided among {} workers: keep that number, or rename the agent to rebuild its \
+             state from the log",
             old.len()
         );
         return Err(Error::Agent { agent: agent.to_owned(), problem });

@@ -134,7 +134,8 @@ impl<T: Task> Supervisor<T> {
 
     pub(super) fn gap_error(&self, wanted: Sequence, first: Sequence) -> Failure {
         Failure::Halt(format!(
-            "the state needs events {wanted} to {}, which retention has removed; restore {} from a backup, or {}",
+            "the state needs events {wanted} to {}, which retention has removed; restore {} from a \
+             backup, or {}",
             first - 1,
             self.named.snapshot_path().display(),
             self.start_over()

@@ -1,4 +1,4 @@
-//! The state of durable agents: new builds, lost snapshots, long replays, and agents that outlive their engine.
+//! The state of durable agents: new builds, lost snapshots, long replays, and agents that outlive `stop`.
 
 use std::collections::BTreeSet;
 use std::fs;

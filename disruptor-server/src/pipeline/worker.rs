@@ -55,8 +55,8 @@ impl Worker {
         let stage = self.view.name(stage);
         if is_replay {
             return Failure::Halt(format!(
-                "event {} can't be replayed, because the present definition of `{stage}` fails on it: {reason}; \
-                 change that definition, or rename `{}` to start over with an empty state",
+                "event {} can't be replayed, because the present definition of `{stage}` fails on it: \
+                 {reason}; change that definition, or rename `{}` to start over with an empty state",
                 event.sequence, self.name
             ));
         }
