@@ -1,4 +1,4 @@
-//! A server with a stage of its own, which pipelines can name: `flow: < journal -> risk >`.
+//! A server with a custom stage, which pipelines can name: `flow: < journal -> risk >`.
 //!
 //! `cargo run -p disruptor-server --example own_stage`
 

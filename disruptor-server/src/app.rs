@@ -36,7 +36,7 @@ pub(crate) struct App {
 /// What the server has done since its start.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    /// Answers by the first digit of their status.
+    /// Responses by the first digit of their status.
     pub(crate) answers: [AtomicU64; 6],
     pub(crate) refused_connections: AtomicU64,
 }
@@ -70,7 +70,7 @@ impl App {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns the pipelines that take no events.
+    /// Returns the pipelines that accept no events.
     pub(crate) fn outages(&self) -> Outages {
         self.observer.outages()
     }
@@ -97,11 +97,11 @@ impl App {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        // Relaxed: whoever must see the change is also woken.
+        // Relaxed: every task that must see the change is also woken.
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Ends all open streams of events, and makes every connection close after its present request.
+    /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.stops.send_replace(true);

@@ -30,7 +30,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// A token as the configuration has it: its hash, not the token itself.
+/// A token as the configuration stores it: its hash, not the token itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
@@ -53,11 +53,11 @@ fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::
 }
 
 impl Token {
-    /// Creates a random token. Returns it with the entry for the configuration. Nobody can find it out from
-    /// there, so give it to its holder now.
+    /// Creates a random token, and returns it with its entry for the configuration. The token can't be
+    /// recovered from the entry, so give it to its holder now.
     ///
     /// # Errors
-    /// Returns an error if the system gives no random numbers.
+    /// Returns an error if the OS provides no random numbers.
     pub fn generate(name: impl Into<String>, role: Role) -> io::Result<(String, Self)> {
         let mut random = [0; 32];
         File::open("/dev/urandom")?.read_exact(&mut random)?;
@@ -66,7 +66,7 @@ impl Token {
         Ok((secret, token))
     }
 
-    /// Whether this is the entry of a secret. The comparison of hashes tells nothing about the secret.
+    /// Whether this entry has the given digest. Comparing hashes leaks nothing about the secret.
     pub(crate) fn matches(&self, digest: &str) -> bool {
         self.sha256 == digest
     }

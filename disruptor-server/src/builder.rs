@@ -50,13 +50,14 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Sets the address and port to listen on. The default is that of the configuration, or `127.0.0.1:8080`.
-    /// Port 0 takes a free one. Addresses that other machines can reach need [tokens](Self::token).
+    /// Sets the address and port to listen on. The default comes from the configuration, or is
+    /// `127.0.0.1:8080`. Port 0 picks a free port. Addresses that other machines can reach need
+    /// [tokens](Self::token).
     pub fn bind(self, address: impl Into<String>) -> Self {
         Self { address: Some(address.into()), ..self }
     }
 
-    /// Sets the directory that has all pipelines with their events. The default is `data`.
+    /// Sets the directory that holds all pipelines and their events. The default is `data`.
     pub fn data(self, directory: impl Into<PathBuf>) -> Self {
         Self { data: directory.into(), ..self }
     }
@@ -72,7 +73,7 @@ impl Builder {
         self
     }
 
-    /// Does what [`definition`](Self::definition) does.
+    /// Equivalent to [`definition`](Self::definition).
     pub fn pipeline(self, definition: crate::released::Definition) -> Self {
         self.definition(definition.into())
     }
@@ -113,14 +114,14 @@ impl Builder {
     /// whose stages are its agents. Further engines are called `agents-2` and so on. Clients can also list
     /// and restart the agents at `/api/v1/agents`.
     ///
-    /// The engine stays yours. To [stop](Engine::stop) it, stop the server first, and take the engine out of
-    /// the `Arc`.
+    /// You keep control of the engine. To [stop](Engine::stop) it, stop the server first, and take the engine
+    /// out of the `Arc`.
     pub fn agents<M: MessageType>(mut self, engine: Arc<Engine<M>>) -> Self {
         self.embedded.add_engine(None, engine);
         self
     }
 
-    /// Does what [`agents`](Self::agents) does, under a name of your choice.
+    /// Like [`agents`](Self::agents), but under a name of your choice.
     pub fn agents_as<M: MessageType>(mut self, name: impl Into<String>, engine: Arc<Engine<M>>) -> Self {
         self.embedded.add_engine(Some(name.into()), engine);
         self
@@ -129,38 +130,38 @@ impl Builder {
     /// Shows a running `disruptor!` pipeline in the metrics, alerts and history, under this name. Get its
     /// monitor from [`Running::monitor`](disruptor_runtime::Running::monitor). It costs the stages nothing.
     ///
-    /// The name follows the rules for a served pipeline's. While one of those has the same, this one is shown
-    /// as `NAME.embedded`.
+    /// The naming rules for served pipelines apply. While a served pipeline has the same name, the monitored
+    /// one is shown as `NAME.embedded`.
     pub fn monitor(mut self, name: impl Into<String>, monitor: Monitor) -> Self {
         self.embedded.add_monitor(name.into(), monitor);
         self
     }
 
-    /// Joins a cluster. What these settings don't say comes from the configuration.
+    /// Joins a cluster. Settings that are left unset come from the configuration.
     pub fn cluster(self, settings: ClusterSettings) -> Self {
         Self { cluster: Some(settings), ..self }
     }
 
-    /// Sets more for a server in a [cluster](Self::cluster). What these options don't say comes from the
-    /// configuration.
+    /// Sets further options for a server in a [cluster](Self::cluster). Options that are left unset come from
+    /// the configuration.
     pub fn cluster_options(self, options: ClusterOptions) -> Self {
         Self { cluster_options: options, ..self }
     }
 
-    /// Writes a line for each request to the standard error, without queries, headers and data.
+    /// Logs each request to standard error, without its query, headers or body.
     pub fn log_requests(self) -> Self {
         Self { logs: true, ..self }
     }
 
-    /// Sends a span for each request, and for each event that a stage handles, to this collector for
-    /// OpenTelemetry (OTLP over HTTP), such as `http://127.0.0.1:4318`. This also collects the spans of
-    /// [agents](disruptor_engine::Engine) in this process, so it can't be used beside another subscriber of
-    /// `tracing`.
+    /// Sends a span for each request, and for each event that a stage handles, to this OpenTelemetry
+    /// collector (OTLP over HTTP), such as `http://127.0.0.1:4318`. This also collects the spans of
+    /// [agents](disruptor_engine::Engine) in this process, so it can't be combined with another `tracing`
+    /// subscriber.
     pub fn traces(self, collector: impl Into<String>) -> Self {
         Self { traces: Some(collector.into()), ..self }
     }
 
-    /// Sets the time that [`run`](Self::run) gives requests and stages to end after SIGTERM. The default is
+    /// Sets how long [`run`](Self::run) waits for requests and stages to finish after SIGTERM. The default is
     /// 30 seconds.
     pub fn stop_within(self, limit: Duration) -> Self {
         Self { stop_within: limit, ..self }

@@ -1,4 +1,4 @@
-//! What the server knows about each address that calls it.
+//! Per-client state, by IP address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -35,7 +35,8 @@ pub(crate) struct Client {
     /// The second to which `requests` belongs.
     second: AtomicU32,
     requests: AtomicU32,
-    /// Set once the address is found among the members, whose list is too slow for each request.
+    /// Set once the address is found among the cluster's members. Searching their list on every request would
+    /// be too slow.
     pub(crate) is_member: OnceLock<bool>,
 }
 

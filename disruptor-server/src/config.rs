@@ -30,7 +30,7 @@ struct ConfigFile {
     pipelines: Vec<Definition>,
 }
 
-/// A configuration that is checked, and whose pipelines have their defaults.
+/// A validated configuration, with the defaults applied to its pipelines.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Config {
     pub(crate) server: Settings,
@@ -45,7 +45,7 @@ pub fn config_schema() -> String {
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
 
-/// A setting that is in force, with its origin.
+/// An effective setting, with its origin.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ConfigSetting {
@@ -53,14 +53,14 @@ pub struct ConfigSetting {
     pub name: String,
     /// Its value. Secrets are `***`.
     pub value: Value,
-    /// Where the file has it, as `FILE:LINE`. Without a place, this is the default.
+    /// Its location, as `FILE:LINE`, or `None` if the value is the default.
     pub place: Option<String>,
 }
 
-/// Returns every setting that a configuration leads to, with its place in the file.
+/// Returns every effective setting of a configuration, with its location in the file.
 ///
 /// # Errors
-/// Returns [`Error::Config`] with every mistake in the file.
+/// Returns [`Error::Config`] with every error in the file.
 pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Error> {
     let path = path.as_ref();
     let config = Config::open(path, &mut StageKinds::default())?;
@@ -108,7 +108,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     Ok(all)
 }
 
-/// Hides what comes before the host in addresses: `nats://***@host`.
+/// Masks the credentials in URLs: `nats://***@host`.
 fn without_passwords(value: &Value) -> Value {
     match value {
         Value::Array(all) => all.iter().map(without_passwords).collect(),
@@ -136,7 +136,7 @@ fn leaves(name: &str, pointer: &str, value: &Value, call: &mut impl FnMut(&str, 
 }
 
 impl Config {
-    /// Reads a file, and checks everything in it. Lets `kinds` use what the file allows.
+    /// Reads and validates a file, and applies its allowlist to `kinds`.
     pub(crate) fn open(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
         Self::read(&Document::open(path)?, kinds)
     }

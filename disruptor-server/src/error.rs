@@ -9,15 +9,15 @@ use disruptor_engine::config::ConfigError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The address isn't valid, or the system refuses it.
+    /// The address is invalid, or the OS can't bind it.
     #[error("cannot listen on {address}: {error}; choose another address, such as 127.0.0.1:8080")]
     Bind {
         /// The address.
         address: String,
-        /// The system's error.
+        /// The OS error.
         error: io::Error,
     },
-    /// Others could reach the server, and it has no tokens.
+    /// Other machines could reach the server, but it has no tokens.
     #[error(
         "{address} can be reached from other machines, and the server has no tokens: \
          add `server.tokens` to the configuration, or listen on 127.0.0.1"
@@ -26,7 +26,7 @@ pub enum Error {
         /// The address.
         address: String,
     },
-    /// The configuration has mistakes.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(ConfigError),
     /// The certificate or its key can't be used.
@@ -42,7 +42,7 @@ pub enum Error {
     Data {
         /// The directory.
         path: PathBuf,
-        /// The system's error.
+        /// The OS error.
         error: io::Error,
     },
     /// The server can't join its cluster.
@@ -51,15 +51,15 @@ pub enum Error {
     /// Spans can't be sent to the collector.
     #[error("cannot send traces to {collector}: {reason}; write an address such as http://127.0.0.1:4318")]
     Traces {
-        /// The collector's address.
+        /// The collector's URL.
         collector: String,
         /// What is wrong.
         reason: String,
     },
-    /// The system can't start a thread or watch for signals.
+    /// A thread can't be started, or signal handlers can't be installed.
     #[error("cannot start the server: {0}")]
     Start(io::Error),
-    /// The time to stop has passed. Nothing that was acknowledged is lost.
+    /// The shutdown timed out. No acknowledged event is lost.
     #[error("the server didn't stop in time: {0}")]
     Busy(String),
 }

@@ -14,15 +14,15 @@ pub(crate) fn messages(part: Part<'_>) -> impl Iterator<Item = Message<'_>> + Cl
         .map(move |payload| if part.is_json() { Message::new(payload).json() } else { Message::new(payload) })
 }
 
-/// Who may publish to a pipeline: everybody, or one at a time.
+/// Controls access to a pipeline: any number of publishers, or one at a time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turns {
-    /// Whether somebody publishes, if only one may.
+    /// For a single-producer pipeline, whether a publisher is active.
     is_taken: Option<Arc<AtomicBool>>,
 }
 
 impl Turns {
-    /// One may publish at a time.
+    /// Allows one publisher at a time.
     pub(crate) fn single() -> Self {
         Self { is_taken: Some(Arc::default()) }
     }
@@ -65,7 +65,7 @@ pub(crate) enum InletError {
     Busy,
     Refused(PublishError),
     Lost(CommitError),
-    /// Another server leads the pipeline, and hasn't confirmed them.
+    /// Another server leads the pipeline, and hasn't confirmed the events.
     Remote {
         reason: String,
         is_lasting: bool,

@@ -1,8 +1,8 @@
-//! Which dead letters somebody has dealt with: sent again, or dismissed.
+//! Tracks which dead letters are settled, that is, resent or dismissed.
 //!
-//! The dead letters themselves stay where they are. Notes of the stream, which standbys get too, have a line
-//! for each that is settled: its scope, its event's sequence, and the sequence that the event got when it was
-//! resent, or `-`. They don't use the letter's number, which may differ between servers.
+//! The dead letters themselves are never changed. Each settled one has a line in the stream's notes, which
+//! are replicated to standbys: its scope, its event's sequence, and the sequence that the event got when it
+//! was resent, or `-`. The lines don't use the dead letter's number, which may differ between servers.
 //!
 //! | scope | settles the event's letters |
 //! |---|---|
@@ -24,7 +24,7 @@ use sha2::{Digest, Sha256};
 
 use crate::util::lock;
 
-/// The number of notes among which the lines are divided, by their event. Each change writes a whole note.
+/// The number of notes across which the lines are sharded by event. Each change rewrites a whole note.
 const NOTES: usize = 64;
 
 /// The scope of all letters of an event.
@@ -36,7 +36,7 @@ pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
     format!("{}/{:08x}", letter.consumer, u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
 }
 
-/// File systems round the time of a change down by at most this.
+/// File systems round modification times down by at most this much.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
 
 /// The dead letters of a pipeline that nobody has dealt with.
@@ -54,7 +54,7 @@ pub(crate) struct OpenLetters {
 pub(crate) enum Settlement {
     /// Its event was published again with this sequence.
     Sent(Sequence),
-    /// Nobody needs it.
+    /// It was dismissed without being resent.
     Dismissed,
 }
 
@@ -74,13 +74,13 @@ pub(crate) struct Settled {
 /// Values by scope and event.
 type ByEvent<T> = BTreeMap<String, BTreeMap<Sequence, T>>;
 
-/// What was done about the letters, as far as it has been read.
+/// The settlements that have been read so far.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     notes: Vec<Note>,
     /// The scopes and numbers of the letters that aren't settled, by event.
     open: BTreeMap<Sequence, Vec<(String, Sequence)>>,
-    /// The number of the first letter that hasn't been looked at.
+    /// The number of the first dead letter that hasn't been read yet.
     next: Sequence,
 }
 
@@ -119,7 +119,7 @@ impl Note {
 }
 
 impl Known {
-    /// Begins with what the file of an earlier version says.
+    /// Starts from the file that an earlier version wrote.
     fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
         let mut known = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
         let mut file = match std::fs::File::open(path) {
@@ -128,14 +128,16 @@ impl Known {
         };
         let (mut text, changed) = (String::new(), file.metadata()?.modified()? + FILE_TIME_PRECISION);
         file.read_to_string(&mut text)?;
-        // A crash may have cut off a line. Its letter is open, and sending it again publishes nothing new.
+        // A crash may have truncated a line. Its dead letter counts as open, and resending it publishes no
+        // duplicate.
         let line = |line: &str| {
             let (number, settlement) = line.strip_suffix('\n')?.split_once(' ')?;
             Some((number.parse().ok()?, Settlement::parse(settlement)?))
         };
         let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(line).collect();
         let add = |letter: &DeadLetter<'_>| {
-            // A later letter belongs to a replica that has replaced the one which the file is about.
+            // A dead letter newer than the file belongs to a replica that has replaced the one that the file
+            // describes.
             if let Some(settlement) = by_number.get(&letter.number).filter(|_| letter.time <= changed) {
                 known.add(letter.consumer, letter.event.sequence, *settlement);
                 known.notes[note_index(letter.event.sequence)].has_unsaved = true;
@@ -153,7 +155,7 @@ impl Known {
         }
     }
 
-    /// Does the same, without what was done through the letters of other stages.
+    /// Like `find`, but ignores what was done through the dead letters of other stages.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
@@ -233,7 +235,7 @@ impl Settled {
         Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Notes what was done about the letters of an event in these scopes.
+    /// Records a settlement for an event's dead letters in these scopes.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,

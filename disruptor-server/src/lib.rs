@@ -1,7 +1,7 @@
 //! A sequencer that you can curl.
 //!
-//! The server gives durable event streams and pipelines to clients in any language. Every event gets its
-//! place in one order, is on the disk when it is acknowledged, and can be read again from any sequence.
+//! The server provides durable event streams and pipelines to clients in any language. Every event gets a
+//! position in a total order, is on disk when it is acknowledged, and can be read again from any sequence.
 //!
 //! ```no_run
 //! use disruptor_server::Server;
@@ -50,7 +50,7 @@ pub use released::{Alert, AlertKind, AlertLevel};
 pub use server::Server;
 pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
-/// Compiles the program of this page.
+/// Compiles the example on this docs page.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/server/http.md")]
 struct Page;

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use disruptor_engine::Event;
 use serde::de::IgnoredAny;
 
-/// What stands around the JSON of an event.
+/// The framing around an event's JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
     /// A line for each event.
@@ -23,7 +23,7 @@ pub(crate) struct Writer {
     frame: Frame,
     /// Whether only the data of events is written.
     is_bare: bool,
-    /// The last time and its text. Events of a batch have the same time.
+    /// The last timestamp and its formatted string. The events of a batch share a timestamp.
     time: SystemTime,
     time_text: String,
 }
@@ -109,8 +109,8 @@ fn write_data(event: &Event<'_>, into: &mut BytesMut) {
     }
 }
 
-/// Writes data that nobody has checked: as it is if that is JSON on one line, else as a text. Bytes that
-/// aren't UTF-8 become an object with their base64.
+/// Writes unvalidated data: verbatim if it is single-line JSON, otherwise as a string. Bytes that aren't
+/// UTF-8 become an object with their base64.
 #[cold]
 fn write_other_data(data: &[u8], into: &mut BytesMut) {
     let Ok(text) = str::from_utf8(data) else {

@@ -1,4 +1,4 @@
-//! Pipelines of a file without a server: for data that goes through once, and for examples.
+//! Runs a file's pipelines without a server: for one-off processing, and for examples.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,8 +12,7 @@ use crate::Error;
 use crate::config::Config;
 use crate::pipeline::{ExampleResult, Pipeline, StageKinds, run_examples};
 
-/// The size from which old events are removed, unless the definition says otherwise. Those that stages still
-/// need are kept.
+/// The default retention size. Events that stages still need are kept regardless.
 const KEPT: u64 = 1 << 30;
 
 /// Pipelines that run in this process, without a server.
@@ -25,7 +24,7 @@ pub struct Local {
     /// The first pipeline of the file comes first.
     pipelines: Vec<Pipeline>,
     is_interrupted: Arc<AtomicBool>,
-    /// The number of events at the last look, if nothing was left to do then.
+    /// The number of events at the last check, if all pipelines were idle then.
     quiet_at: Option<u64>,
 }
 
@@ -34,7 +33,7 @@ impl Local {
     /// only set [`is_interrupted`](Self::is_interrupted), and a second signal ends the process at once.
     ///
     /// # Errors
-    /// Returns an [`Error`] if the file has mistakes, or if a pipeline can't start.
+    /// Returns an [`Error`] if the file is invalid, or if a pipeline can't start.
     pub fn start(file: &Path, data: &Path) -> Result<Self, Error> {
         let mut kinds = StageKinds::default().local();
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
@@ -48,7 +47,7 @@ impl Local {
         let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
         let mut pipelines = Vec::new();
         while !definitions.is_empty() {
-            // Pipelines to which others publish come before those. They form no circle, which was checked.
+            // A pipeline starts before the pipelines that publish to it. Validation has ruled out cycles.
             let is_ready = |definition: &Definition| {
                 let targets = crate::stages::targets(definition);
                 !definitions.iter().any(|other| targets.contains_key(&other.name))
@@ -70,7 +69,7 @@ impl Local {
         &self.pipelines
     }
 
-    /// Whether somebody wants the pipelines to end.
+    /// Whether SIGINT or SIGTERM was received.
     #[must_use]
     pub fn is_interrupted(&self) -> bool {
         // Relaxed: the flag guards no other data.
@@ -87,7 +86,7 @@ impl Local {
             is_quiet &= status.stages.iter().all(|stage| stage.lag == 0);
             events += status.events;
         }
-        // One pipeline may have published to another between the two looks.
+        // One pipeline may have published to another between the two checks.
         let was_quiet = self.quiet_at == Some(events);
         self.quiet_at = is_quiet.then_some(events);
         is_quiet && was_quiet
@@ -118,11 +117,11 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     Ok(is_interrupted)
 }
 
-/// Tries the examples of all pipelines in a file: a configuration of the server, or the definition of one
+/// Runs the examples of all pipelines in a file, which is a server configuration or the definition of one
 /// pipeline. Returns the results for each pipeline. `directory` must be empty.
 ///
 /// # Errors
-/// Returns an [`Error`] if the file has mistakes, or if an example can't run.
+/// Returns an [`Error`] if the file is invalid, or if an example can't run.
 pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<ExampleResult>)>, Error> {
     let mut kinds = StageKinds::default().dry_run();
     let config = Config::open_any(file, &mut kinds)?;

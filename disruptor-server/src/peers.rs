@@ -16,7 +16,8 @@ use crate::util::lock;
 /// A leader that takes longer to accept a connection is about to be replaced.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Far below the default of `limits.pause`, so that the leader doesn't close a connection as it is reused.
+/// Far below the default of `limits.read_timeout`, so that the leader doesn't close a connection just as it
+/// is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections to other servers.

@@ -26,9 +26,8 @@ use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, http, tls};
 
-/// The most threads that serve requests, unless the configuration says otherwise. By default they are half as
-/// many as there are processors: journals and stages have threads, too, and answers are late if all of them
-/// compete.
+/// The cap on the default number of request threads. The default is half the CPUs: journals and stages have
+/// threads too, and responses are delayed if they all compete.
 const THREADS: usize = 8;
 
 /// A running server. Dropping it stops it at once; events that were acknowledged are on the disk.
@@ -42,7 +41,7 @@ pub struct Server {
 }
 
 struct Running {
-    /// Ends first, because it uses the pipelines.
+    /// Dropped first, because it uses the pipelines.
     watch: Watch,
     runtime: Runtime,
     app: Arc<App>,
@@ -62,7 +61,7 @@ impl Builder {
     /// Checks the configuration without starting a server.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every mistake, its place and its remedy.
+    /// Returns [`Error::Config`] with every error, its location and a hint.
     pub fn check(&self) -> Result<(), Error> {
         read_config(self).map(drop)
     }
@@ -71,12 +70,12 @@ impl Builder {
     /// inside a tokio runtime.
     ///
     /// # Errors
-    /// Returns an [`Error`] if a setting is wrong or the system refuses it.
+    /// Returns an [`Error`] if a setting is invalid or the OS rejects it.
     pub fn start(self) -> Result<Server, Error> {
         outside_runtime(|| Server::start(self))
     }
 
-    /// Does what [`start`](Self::start) does, without blocking the thread.
+    /// Like [`start`](Self::start), but doesn't block the thread.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -161,11 +160,11 @@ impl Server {
         self.address
     }
 
-    /// Does what [`Builder::monitor`] does, for a pipeline that starts after the server. It replaces a
-    /// monitor with the same name, such as that of a run that has failed.
+    /// Like [`Builder::monitor`], but for a pipeline that starts after the server. It replaces any monitor
+    /// with the same name, such as one left by a failed run.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] if the name is invalid, or that of an engine.
+    /// Returns [`Error::Config`] if the name is invalid or belongs to an engine.
     pub fn monitor(&self, name: impl Into<String>, monitor: Monitor) -> Result<(), Error> {
         Ok(self.running().app.observer.replace_monitor(name.into(), monitor)?)
     }
@@ -174,7 +173,7 @@ impl Server {
     /// and events aren't affected.
     ///
     /// # Errors
-    /// Returns an [`Error`], and changes nothing, if the configuration has mistakes.
+    /// Returns an [`Error`], and changes nothing, if the configuration is invalid.
     pub fn reload(&self) -> Result<(), Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
@@ -193,8 +192,8 @@ impl Server {
     /// the process at once.
     ///
     /// # Errors
-    /// Returns [`Error::Start`] if the system can't watch for signals, and [`Error::Busy`] as
-    /// [`stop`](Self::stop).
+    /// Returns [`Error::Start`] if signal handlers can't be installed, and [`Error::Busy`] as
+    /// [`stop`](Self::stop) does.
     pub fn run(self) -> Result<(), Error> {
         outside_runtime(|| self.run_until_signal())
     }
@@ -235,18 +234,19 @@ impl Server {
         self.stop(limit)
     }
 
-    /// Stops the server: it takes no more connections, answers the requests that it has, ends all streams of
-    /// events, and lets each stage finish its present event.
+    /// Stops the server: it accepts no more connections, completes the requests in flight, ends all event
+    /// streams, and lets each stage finish its current event.
     ///
     /// # Errors
-    /// Returns [`Error::Busy`] if `limit` has passed before. Everything that was acknowledged is on the disk.
+    /// Returns [`Error::Busy`] if that takes longer than `limit`. Every acknowledged event is on disk either
+    /// way.
     pub fn stop(mut self, limit: Duration) -> Result<(), Error> {
         self.running.take().map_or(Ok(()), |running| outside_runtime(|| running.stop(limit)))
     }
 
-    /// Does what [`stop`](Self::stop) does, without blocking the thread. Use it in an async program, above
-    /// all if a stage waits for one of its tasks. Once the future was polled, the server stops even if it is
-    /// dropped.
+    /// Like [`stop`](Self::stop), but doesn't block the thread. Use it in an async program, especially if a
+    /// stage waits for one of the program's tasks. Once the future has been polled, the server stops even if
+    /// the future is dropped.
     ///
     /// # Errors
     /// As [`stop`](Self::stop).
@@ -302,7 +302,7 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     Ok((config, kinds))
 }
 
-/// Creates the pipelines that the configuration has and the server hasn't.
+/// Creates the configured pipelines that don't exist yet.
 fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         let name = definition.name.clone();
@@ -312,7 +312,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             cluster.want(definition);
             continue;
         }
-        // A name alone fits every definition.
+        // A bare name matches any existing definition.
         let is_bare = definition == Definition::new(&name);
         if is_bare && app.pipelines.get(&name).is_some() {
             continue;
@@ -342,9 +342,9 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Tells systemd how far the server has come, if that has started it. Nothing can be done about an error.
+/// Reports the server's state to systemd, if systemd started it. Errors are ignored.
 fn notify(state: NotifyState<'_>) {
-    // `sd-notify` takes an abstract socket's name for a path.
+    // `sd-notify` mistakes an abstract socket's name for a path.
     #[cfg(target_os = "linux")]
     if let Some(name) = std::env::var("NOTIFY_SOCKET").unwrap_or_default().strip_prefix('@') {
         use std::os::linux::net::SocketAddrExt;

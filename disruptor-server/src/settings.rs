@@ -1,4 +1,4 @@
-//! The settings of the server itself, as the table `server` of a configuration has them.
+//! The settings of the server itself: the `server` table of a configuration.
 
 mod cluster;
 
@@ -16,13 +16,13 @@ pub use cluster::{ClusterOptions, ClusterSettings};
 /// The default address.
 pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
 
-/// The settings of the server. A reload takes all of them but the address and the number of threads.
+/// The settings of the server. A reload applies all of them except the address and the number of threads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// The address and port to listen on.
     pub bind: Option<String>,
-    /// The number of threads that serve requests. The default is one for two processors, up to 8.
+    /// The number of threads that serve requests. The default is one per two CPUs, up to 8.
     pub threads: Option<usize>,
     /// The tokens that clients may send. Without any, everybody who reaches the server may do everything.
     pub tokens: Vec<Token>,
@@ -30,9 +30,9 @@ pub struct Settings {
     pub tls: Option<Tls>,
     /// The origins whose pages may call the server from a browser, such as `https://example.com`.
     pub origins: Vec<String>,
-    /// What clients may ask of the server.
+    /// Limits on clients.
     pub limits: Limits,
-    /// The cluster to which the server belongs. Without it, pipelines have no copies.
+    /// The cluster to which the server belongs. Without it, pipelines aren't replicated.
     #[schemars(with = "Option<ClusterTable>")]
     pub cluster: Option<ClusterSettings>,
 }
@@ -68,17 +68,17 @@ pub struct Tls {
     pub key: PathBuf,
 }
 
-/// What clients may ask of the server.
+/// Limits on clients.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// The largest request that is read as a whole. NDJSON is read as it arrives and has no limit.
+    /// The maximum size of a buffered request body. NDJSON is streamed, and has no limit.
     pub request: ByteSize,
-    /// The number of connections at a time.
+    /// The maximum number of concurrent connections.
     pub connections: usize,
-    /// The number of requests a second from one address.
+    /// The maximum number of requests per second from one IP address.
     pub requests: u32,
-    /// How long a client may take for the head of a request, and between two parts of its body.
+    /// The timeout for reading the head of a request, and between two chunks of its body.
     pub pause: TimeSpan,
 }
 

@@ -28,7 +28,8 @@ use crate::Error;
 use crate::outgoing::{http_config, read_certificates};
 use crate::util::log;
 
-/// How long the collector may take for a response. Spans that it doesn't take are lost, and nothing waits.
+/// The timeout for the collector's response. Spans that it doesn't accept are dropped, and nothing blocks on
+/// it.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns an environment variable. For OpenTelemetry, an empty one isn't set.
@@ -36,7 +37,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Returns a setting of the exporter: that for traces, or else that for all signals.
+/// Returns a setting of the exporter: the trace-specific variable, or else the one for all signals.
 fn exporter_variable(name: &str) -> Option<String> {
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -61,7 +62,8 @@ impl Traces {
         if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
             log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
         }
-        // The variable for traces is a whole URL. It gives way only to a collector that was named otherwise.
+        // The trace-specific variable is a complete URL. Only a different, explicitly named collector
+        // overrides it.
         let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
             .filter(|url| url == collector || is("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
             .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
@@ -81,7 +83,7 @@ impl Traces {
             .build()
             .map_err(|error| failed(&error))?;
         let name = |name| KeyValue::new("service.name", name);
-        // The SDK doesn't decode the values of OTEL_RESOURCE_ATTRIBUTES. The last of a name counts.
+        // The SDK doesn't decode the values of OTEL_RESOURCE_ATTRIBUTES. The last value for a key wins.
         let decode = |(key, value): (&Key, &Value)| {
             KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
         };

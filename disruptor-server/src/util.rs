@@ -1,4 +1,4 @@
-//! What every module may use: locks that outlive a panic, and the log.
+//! Shared helpers: locks that ignore poisoning, and the log.
 
 use std::io::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 /// Writes a line to the log, which is the standard error.
 pub(crate) fn log(line: std::fmt::Arguments<'_>) {
-    // Nobody can be told that the log can't be written.
+    // There is nowhere to report a failure to write the log.
     let _ =
         writeln!(std::io::stderr().lock(), "{} {line}", humantime::format_rfc3339_millis(SystemTime::now()));
 }

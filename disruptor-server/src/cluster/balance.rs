@@ -1,7 +1,8 @@
 //! Spreads the leaders evenly.
 //!
-//! Gossip says who leads what, which leaders would give a pipeline up, and which standbys would take it. From
-//! that every server makes the same plan, and asks for the pipelines that the plan gives to it.
+//! Gossip reports which server leads each pipeline, which leaders are willing to hand over, and which
+//! standbys could take over. Every server computes the same plan from this, and requests the pipelines that
+//! the plan assigns to it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,39 +15,40 @@ use disruptor_engine::supervise::Backoff;
 use super::{Cluster, Replica};
 use crate::util::{lock, log};
 
-/// How long servers and leaders stay as they are before anything moves.
+/// How long the servers and leaders must be stable before any leadership moves.
 const CALM: Duration = Duration::from_secs(10);
 
-/// The time between two plans, in which gossip tells of the last one's result.
+/// The interval between plans. It lets gossip spread the result of the previous plan.
 const ROUND: Duration = Duration::from_secs(3);
 
-/// How long a server asks for a lead. A request that is repeated could reach a leader that was just promoted.
+/// The timeout of a leadership request. It is too short for a retry, which could reach a leader that was just
+/// promoted.
 const ASK_ONCE: Duration = Duration::from_millis(50);
 
-/// The most pipelines that a server takes in a round.
+/// The maximum number of pipelines that a server takes over in one round.
 const MOVES: usize = 10;
 
-/// The first and the longest time before a server takes the same pipeline again.
+/// The initial and the maximum backoff before a server takes over the same pipeline again.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
-/// What a server remembers about a pipeline to tell whether its lead may move.
+/// What a server tracks about a pipeline to decide whether its leadership may move.
 #[derive(Default)]
 pub(super) struct Steadiness {
-    /// The epoch, and since when it has been there without a problem.
+    /// The epoch, and since when it has been healthy.
     since: Option<(u64, Instant)>,
-    /// Where the leader was at the last look. A busy pipeline always has some lag, so a standby is current
-    /// if it has that much.
+    /// The leader's position at the last check. A busy pipeline always has some lag, so a standby counts as
+    /// caught up once it has reached this position.
     goal: Sequence,
-    /// When this server last asked for the lead, and how long it then waits.
+    /// When this server last requested the leadership, and how long it waits before the next request.
     asked: Option<(Instant, Duration, Backoff)>,
-    /// When this server last offered its lead.
+    /// When this server last offered to hand over.
     offered: Option<Instant>,
-    /// The number of operators' promotions that are on their way.
+    /// The number of promotions by operators that are in progress.
     pub(super) promotions: usize,
 }
 
 impl Steadiness {
-    /// Whether another server may have planned to take the pipeline, and not yet heard anything else.
+    /// Whether another server may still be planning to take over the pipeline, based on an earlier offer.
     pub(super) fn was_offered(&self) -> bool {
         self.offered.is_some_and(|time| time.elapsed() < ROUND)
     }
@@ -97,7 +99,7 @@ impl Balancer {
         self.next_round = now + ROUND;
         let mut moves = plan(&seats(&members));
         moves.retain(|(_, to)| *to == cluster.node());
-        // Only half, because handovers of the last round may still be on their way.
+        // Only half, because handovers of the last round may still be in progress.
         moves.truncate(moves.len().div_ceil(2).min(MOVES));
         for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);
@@ -119,7 +121,7 @@ impl Balancer {
 }
 
 impl Cluster {
-    /// Tells the other servers what this one does.
+    /// Publishes this server's role in each pipeline by gossip.
     pub(super) fn register(&self) {
         let now = Instant::now();
         for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {
@@ -183,7 +185,7 @@ fn seats(members: &Members) -> Vec<Seat<'_>> {
     seats
 }
 
-/// Returns the moves, each with its new leader, after which no other one would make the servers more even.
+/// Returns the moves, each with its new leader, that balance the servers until no further move would help.
 fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
     let mut counts = BTreeMap::<&str, usize>::new();
     seats.iter().for_each(|seat| *counts.entry(seat.leader).or_default() += 1);

@@ -1,4 +1,4 @@
-//! What a server keeps of the list of pipelines, so that it can restore what NATS loses.
+//! A server's on-disk copy of the pipeline list, from which it restores entries that NATS loses.
 //!
 //! | in the data directory | content |
 //! |---|---|
@@ -30,8 +30,8 @@ pub(super) struct Record {
     /// When NATS wrote the last entry in which this server saw the id, in microseconds since 1970, or 0.
     #[serde(default)]
     pub(super) seen_micros: u64,
-    /// Whether the pipeline was local, and isn't declared yet. This server must lead before others hear of
-    /// it, or one of them would begin an empty history.
+    /// Whether the pipeline was local, and isn't declared yet. This server must become its leader before
+    /// other servers learn of it, or one of them would start an empty history.
     #[serde(default)]
     pub(super) is_converting: bool,
     /// Whether an operator has chosen this server to lead.
@@ -47,7 +47,7 @@ impl Record {
     /// Reads the records of all replicas in a data directory.
     pub(super) fn read_all(data: &Path) -> io::Result<BTreeMap<String, Self>> {
         let read = |entry: fs::DirEntry| {
-            // What was moved aside, is being deleted, or is somebody's backup has a dot in its name.
+            // Directories that were moved aside, are being deleted, or are backups have a dot in their name.
             let name = entry.file_name().into_string().ok().filter(|name| !name.contains('.'))?;
             let record = Self::read(&entry.path())?;
             let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
@@ -77,13 +77,14 @@ impl Record {
     }
 }
 
-/// Whether a replica has seen no leader. Any other may have events: its place is stored only now and then.
+/// Whether a replica has never seen a leader. Every other replica may have events, because its position is
+/// stored only periodically.
 fn was_never_led(directory: &Path) -> bool {
     let place = fs::read(directory.join(STREAM).join(PLACE)).unwrap_or_default();
     serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
 }
 
-/// Removes what makes a directory a replica. Its events stay.
+/// Removes the files that mark a directory as a replica. Its events stay.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     for path in [directory.join(STREAM).join(PLACE), directory.join(RECORD)] {
         match fs::remove_file(path) {
@@ -94,16 +95,17 @@ pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether it belongs to a local one. So does one whose definition can't be read.
+/// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as
+/// local.
 pub(super) fn is_local(directory: &Path) -> bool {
     Pipeline::exists(directory) && !is_replica(directory)
 }
 
-/// The names and ids of all pipelines of whose deletion this server knows.
+/// The names and ids of all pipelines that this server knows to be deleted.
 pub(super) struct Tombstones {
     path: PathBuf,
     pub(super) all: BTreeSet<(String, u64)>,
-    /// How many of them the file has.
+    /// How many of them are saved in the file.
     saved: usize,
 }
 

@@ -10,7 +10,7 @@ use super::describe;
 use crate::pipelines::Pipelines;
 use crate::util::log;
 
-/// Shows a replicated stream as a pipeline, whose stages run while this server leads it.
+/// Serves a replicated stream as a pipeline, whose stages run while this server is its leader.
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
@@ -18,9 +18,9 @@ pub(super) struct Program {
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
     pub(super) id: u64,
-    /// Why the stream isn't shown.
+    /// Why the stream isn't being served.
     pub(super) problem: Option<String>,
-    /// Ends with the thread that replicates, after which nothing writes to the directory any more.
+    /// Dropped when the replication thread exits. After that, nothing writes to the directory.
     pub(super) _alive: Arc<()>,
 }
 
@@ -36,7 +36,7 @@ impl Host for Program {
     }
 
     fn release(&mut self) {
-        // Clients should go on seeing why the pipeline isn't there.
+        // Keep the earlier problem, so that clients still see why the pipeline is unavailable.
         if self.problem.is_none() {
             self.pipelines.release(&self.definition.name);
         }

@@ -34,16 +34,17 @@ use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
 use disk::{Record, Tombstones};
 
-/// How often the other servers learn what this one does, and the list is compared with this server.
+/// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the streams in NATS are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a server that starts waits for its seeds before it declares pipelines: they may have them.
+/// How long a starting server waits for its seeds before it declares pipelines, which the seeds may already
+/// have.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a request looks whether what it waits for has happened.
+/// How often a waiting request polls its condition.
 const POLL: Duration = Duration::from_millis(2);
 
 /// This server's part in a cluster.
@@ -52,7 +53,7 @@ pub(crate) struct Cluster {
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
     options: ClusterOptions,
-    /// Every request that publishes takes this lock, so nobody waits while holding it.
+    /// Every publish request takes this lock, so never block while holding it.
     replicas: Mutex<BTreeMap<String, Replica>>,
     tombstones: Mutex<Tombstones>,
     /// No other lock is taken while this one is held.
@@ -65,11 +66,11 @@ struct State {
     wanted: Vec<Definition>,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
-    /// Replicated pipelines whose names local ones have here.
+    /// Replicated pipelines that are hidden here by a local pipeline with the same name.
     hidden: Vec<String>,
     /// What is wrong with the streams in NATS.
     warnings: Vec<String>,
-    /// Why this server and the list can't be made alike now.
+    /// Why this server can't be reconciled with the list right now.
     problem: Option<String>,
     is_stopping: bool,
 }
@@ -77,11 +78,11 @@ struct State {
 /// A replicated pipeline on this server.
 struct Replica {
     record: Record,
-    /// The record as the disk has it.
+    /// The record as it is stored on disk.
     saved: Option<Record>,
     /// `None` while it restarts, or if it can't start.
     replication: Option<Replication>,
-    /// Lives as long as the last thread that has replicated it.
+    /// Alive as long as the replica's most recent replication thread.
     thread: Weak<()>,
     steadiness: Steadiness,
 }
@@ -150,7 +151,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Repeats a function on a thread of its own until this server stops.
+    /// Calls a function in a loop on a dedicated thread until this server stops.
     fn repeat(
         self: &Arc<Self>,
         name: &str,
@@ -165,7 +166,7 @@ impl Cluster {
         thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(crate::Error::Start)
     }
 
-    /// Compares this server with NATS once, and waits for the next time.
+    /// Reconciles this server with NATS once, and waits for the next round.
     fn keep_up(&self, alone_until: Instant, checked: &mut Option<Instant>) {
         let mut result = self.reconcile();
         if result.is_ok() && checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL) {
@@ -174,7 +175,7 @@ impl Cluster {
             let warnings = self.nats.check_streams(&ids);
             (lock(&self.state).warnings, *checked) = (warnings, Some(Instant::now()));
         }
-        // A member's version comes with the first part of its pipelines.
+        // A member's version arrives with the first chunk of its pipeline list.
         let has_joined = self.membership.members().iter().filter(|it| !it.version.is_empty()).count() > 1;
         if (has_joined || Instant::now() >= alone_until) && (result.is_ok() || self.nats.list(None).is_ok()) {
             result = result.and(self.declare_wanted());
@@ -208,7 +209,7 @@ impl Cluster {
         self.options.redirect == Some(true)
     }
 
-    /// Returns the file with the authorities that sign the certificates of the other servers.
+    /// Returns the file with the CA certificates for verifying the other servers.
     pub(crate) fn ca_file(&self) -> Option<&Path> {
         self.options.ca_file.as_deref()
     }
@@ -218,7 +219,7 @@ impl Cluster {
         lock(&self.state).problem.clone()
     }
 
-    /// Returns what works, but with fewer replicas than it should have.
+    /// Returns warnings about streams that work, but have too few replicas.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let state = lock(&self.state);
         let hidden = state.hidden.iter().map(|name| {
@@ -266,12 +267,12 @@ impl Cluster {
         self.with_replication(name, Replication::details)
     }
 
-    /// Calls a function, which must not wait, with the replication of a pipeline.
+    /// Calls a function, which must not block, with the replication of a pipeline.
     fn with_replication<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
         lock(&self.replicas).get(name)?.replication.as_ref().map(call)
     }
 
-    /// Declares this pipeline as soon as NATS answers.
+    /// Declares this pipeline as soon as NATS is reachable.
     pub(crate) fn want(&self, definition: Definition) {
         lock(&self.state).wanted.push(definition);
     }
@@ -289,7 +290,7 @@ impl Cluster {
         self.register();
         let (start, mut asked) = (Instant::now(), None::<Instant>);
         let result = loop {
-            // The node forgets the wish when it opens its replica again.
+            // The node forgets the request when it reopens its replica.
             if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
                 asked = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
@@ -307,7 +308,7 @@ impl Cluster {
         Some(result)
     }
 
-    /// Makes this server's history that of the pipeline, and this server its leader. Returns `None` if the
+    /// Makes this server's history the authoritative one, and this server the leader. Returns `None` if the
     /// pipeline isn't replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let start = Instant::now();
@@ -327,12 +328,12 @@ impl Cluster {
     }
 
     /// Hands over all pipelines that this server leads, and stops following the others. Returns the names of
-    /// those that weren't done in time.
+    /// the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
         self.end(limit, Replication::stop)
     }
 
-    /// Does what [`stop`](Self::stop) does, and the other servers no longer count on this one's replicas.
+    /// Like [`stop`](Self::stop), but the other servers also stop counting on this server's replicas.
     pub(crate) fn leave(&self, limit: Duration) -> Vec<String> {
         self.end(limit, Replication::leave)
     }
@@ -369,7 +370,7 @@ impl Replicated for Cluster {
     }
 }
 
-/// Says why a replica that was found at the start isn't open.
+/// Explains why a replica that was found at startup isn't open.
 fn unopened(has_id: bool) -> Problem {
     if has_id {
         Problem::new("its replica isn't open yet").help("try again")

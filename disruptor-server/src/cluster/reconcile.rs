@@ -1,4 +1,4 @@
-//! Keeps the list in NATS and the replicas of this server alike.
+//! Reconciles the pipeline list in NATS with this server's replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use super::{Cluster, POLL, Replica, describe};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
-/// The time in which a pipeline hands over when its definition changes, and in which its thread ends.
+/// The timeout for a pipeline's handover when its definition changes, and for its thread to exit.
 const HANDOVER: Duration = Duration::from_secs(5);
 
-/// How often a name is read again while other servers change it.
+/// How many times an entry is reread while other servers keep changing it.
 const ATTEMPTS: usize = 20;
 
 impl Cluster {
-    /// Compares the whole list with this server. One pipeline's trouble doesn't hold up the others.
+    /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others.
     pub(super) fn reconcile(&self) -> Result<(), Refusal> {
         self.save_records();
         let list = self.read_list(None)?;
@@ -47,9 +47,10 @@ impl Cluster {
         result.and(self.remove_unused_logs())
     }
 
-    /// Reads the list, and exchanges tombstones with it: they decide everything else.
+    /// Reads the list, and syncs tombstones with it first, because they override everything else.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
-        // Taken before the list, so that one which comes in between doesn't look lost.
+        // Copied before the list is read, so that a tombstone that arrives in between doesn't appear to be
+        // lost.
         let known = lock(&self.tombstones).all.clone();
         let list = self.nats.list(only)?;
         lock(&self.tombstones).add(list.tombstones.difference(&known).cloned());
@@ -61,8 +62,8 @@ impl Cluster {
         Ok(self.nats.list(only)?)
     }
 
-    /// Makes the list and this server agree about a name, and returns its slot. The caller has locked
-    /// changes.
+    /// Reconciles one name between the list and this server, and returns its slot. The caller holds the
+    /// change lock.
     pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
         for _ in 0..ATTEMPTS {
             self.ensure_running()?;
@@ -157,7 +158,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Replicates a pipeline with this record. The caller has locked changes, and moved any other id away.
+    /// Replicates a pipeline with this record. The caller holds the change lock, and has moved aside any
+    /// replica with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
             // The others take over meanwhile.
@@ -167,7 +169,7 @@ impl Cluster {
         let is_running = {
             let mut replicas = lock(&self.replicas);
             let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
-            // A promotion doesn't wait for the lock of changes.
+            // A promotion doesn't wait for the change lock.
             replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
             replica.replication.is_some()
         };
@@ -181,7 +183,8 @@ impl Cluster {
         match self.start_replication(name, &listing, alive) {
             Ok(replication) => {
                 let mut replicas = lock(&self.replicas);
-                // Under the lock, so that a server which stops finds it, or it ends here.
+                // Checked under the lock: either a stopping server finds this replication, or it is stopped
+                // here.
                 self.ensure_running()?;
                 if let Some(replica) = replicas.get_mut(name) {
                     (replica.replication, replica.thread) = (Some(replication), thread);
@@ -231,7 +234,7 @@ impl Cluster {
         let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
         let Some((replication, thread)) = taken else { return Ok(()) };
         let deadline = Instant::now() + limit + HANDOVER;
-        // Whether it has handed over doesn't matter here, only that it ends.
+        // It only has to stop; whether the handover succeeded doesn't matter here.
         let _ = replication.map(|replication| replication.stop(limit));
         while thread.strong_count() > 0 {
             if Instant::now() >= deadline {
@@ -242,7 +245,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes the pipeline with this id. Nothing else removes a replica. The caller has locked changes.
+    /// Deletes the pipeline with this id. Nothing else removes a replica. The caller holds the change lock.
     pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.nats.put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
@@ -253,7 +256,7 @@ impl Cluster {
             self.forget(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
         }
-        // A server of an earlier release creates the log again until it hears of the deletion.
+        // A server of an earlier release keeps recreating the log until it learns of the deletion.
         lock(&self.state).unused_logs.insert((name.to_owned(), id));
         Ok(())
     }
@@ -283,12 +286,13 @@ impl Cluster {
         self.membership.unregister(name);
     }
 
-    /// Removes the logs that no pipeline got, or has any longer. Each would keep its room in NATS.
+    /// Removes the logs that don't belong to any pipeline. Each would otherwise keep its storage reserved in
+    /// NATS.
     pub(super) fn remove_unused_logs(&self) -> Result<(), Refusal> {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // A declaration without a response may have arrived.
+            // A declaration may have been stored even though its response was lost.
             let list = self.nats.list(Some(&name))?;
             if list.slots.get(&name).and_then(Slot::listing).is_none_or(|listed| listed.id != id) {
                 self.nats.remove_log(&name, id)?;

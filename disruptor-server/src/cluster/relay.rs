@@ -1,7 +1,7 @@
 //! Carries the events of `route` and `exec` stages to the server that leads their target.
 //!
-//! They go through NATS and not over HTTP, because no client's token stands behind them. Whoever may publish
-//! there can change pipelines anyway.
+//! They go through NATS rather than HTTP, because there is no client token to authorize them. Anyone who may
+//! publish to NATS can change pipelines anyway.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::Cluster;
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
-/// The time after which a stage sends its events again. Their ids keep them from arriving twice.
+/// The timeout after which a stage resends its events. They are deduplicated by id.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first byte of a request. The name of the pipeline and its events follow, each in postcard.
 const FORMAT: u8 = 1;
 
-/// The sequence of the last event, or why there is none and whether a retry is useless.
+/// The sequence of the last event, or an error and whether it is permanent.
 type Response = Result<Sequence, (String, bool)>;
 
 /// Lets this server's stages publish to other servers, and theirs to this one.

@@ -15,13 +15,14 @@ use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted, Refusal};
 use crate::util::lock;
 
-/// The time in which a new pipeline has a leader.
+/// How long to wait for a new pipeline to get a leader.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let problem = Problem::new(error.to_string());
-        // The request is right also if NATS refuses the login: it works once the operator has acted.
+        // Even if NATS rejects the login, the request is valid: it will succeed once the operator has fixed
+        // that.
         if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
     }
 }
@@ -53,8 +54,8 @@ impl Cluster {
         })
     }
 
-    /// Declares a pipeline unless one has the name. Returns the one that has it then, and whether it is new.
-    /// The caller has locked changes.
+    /// Declares a pipeline unless the name is taken. Returns the pipeline that now has the name, and whether
+    /// it is new. The caller holds the change lock.
     pub(super) fn declare(&self, definition: &Definition) -> Result<(Listing, bool), Refusal> {
         let (name, new) = (&definition.name, Listing::new(&stored(definition)?));
         loop {
@@ -74,8 +75,8 @@ impl Cluster {
         }
     }
 
-    /// Refuses a name that isn't in the list while a server has a replica with it, and is about to restore
-    /// it.
+    /// Rejects a name that is missing from the list if some server still has a replica of that name and is
+    /// about to restore it.
     fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
@@ -89,8 +90,8 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Gives a pipeline another definition on all servers. If it is local, its stages get `limit` to finish
-    /// their present event.
+    /// Changes a pipeline's definition on all servers. If it is local, its stages get `limit` to finish their
+    /// current event.
     pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         let (name, text) = (&definition.name, stored(definition)?);
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -112,7 +113,7 @@ impl Cluster {
         self.wait_for_leader(name)
     }
 
-    /// Replicates a local pipeline with its events. If that fails, it is local again.
+    /// Converts a local pipeline, with its events, to a replicated one. If that fails, it stays local.
     fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         let taken = || {
@@ -134,7 +135,8 @@ impl Cluster {
         self.nats.create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
         self.pipelines.close_local(local, limit).map_err(give_up)?;
         let refusal = match self.lead_alone(name, &listing) {
-            // Without a response it may be declared, so there is no way back: the next round completes it.
+            // Without a response it may have been declared, so it can't be rolled back: the next round
+            // completes it.
             Ok(()) if self.nats.put_listing(name, &listing, &slot)? => return Ok(()),
             Ok(()) => taken(),
             Err(refusal) => refusal,
@@ -145,18 +147,19 @@ impl Cluster {
         self.forget(name);
         // Clients get the reason if this fails.
         if let Ok(local) = self.pipelines.reopen_local(&old) {
-            // Retention would wait for it. It doesn't exist if the replication never began.
+            // Retention would wait for this consumer. It doesn't exist if replication never started.
             let _ = local.pipeline.stream().remove_consumer(REPLICATE);
         }
         Err(give_up(refusal))
     }
 
-    /// Makes the events of a local pipeline, which is closed, the history of one that isn't declared yet.
+    /// Turns the events of a closed local pipeline into the history of a replicated pipeline that isn't
+    /// declared yet.
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
-        // Earlier releases could leave another pipeline's id in a local one. With the record on the disk, a
-        // server that crashes now goes on after its restart.
+        // Earlier releases could leave another pipeline's id in a local directory. Once the record is on
+        // disk, a server that crashes resumes the conversion after its restart.
         unmark(&directory).and_then(|()| record.write(&directory)).map_err(|it| failed(&directory, &it))?;
         self.follow(name, record)?;
         let led = self.wait_for(name, |status| status.role == Role::Leader);
@@ -167,17 +170,18 @@ impl Cluster {
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
         self.nats.wait_for_connection("delete the pipeline")?;
         let _one_at_a_time = self.pipelines.lock_changes();
-        // The pipeline that the caller can have seen here, not one that gets its name meanwhile.
+        // Delete the pipeline that the caller could have seen here, not a new one that takes its name
+        // meanwhile.
         let Some(own) = self.record(name) else { return Ok(false) };
-        // A write to a NATS that doesn't answer could have effect after the request has failed.
+        // A write to an unresponsive NATS could take effect after the request has failed.
         self.ensure_running()?;
         self.nats.list(Some(name))?;
         self.erase(name, own.listing.id).map(|()| true)
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        // The first events should have the whole guarantee, too. A server that is slow to join is not
-        // awaited.
+        // Wait for the replicas, so that the first events get the full guarantee too, but not indefinitely
+        // for a slow server.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         let deadline = Instant::now() + VOTERS_TIMEOUT;
         let is_ready = |status: &Status| {
@@ -191,7 +195,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until a pipeline is here, and its status satisfies `check`. The error says what is missing.
+    /// Waits until a pipeline is open on this server and its status satisfies `check`. The error says what is
+    /// missing.
     fn wait_for(&self, name: &str, check: impl Fn(&Status) -> bool) -> Result<Arc<Hosted>, String> {
         let deadline = Instant::now() + PATIENCE;
         loop {

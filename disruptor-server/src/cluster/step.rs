@@ -9,7 +9,7 @@ use super::disk::Record;
 pub(super) struct Facts<'a> {
     /// This server's replica.
     pub(super) own: Option<&'a Record>,
-    /// What the list says, when NATS wrote that, and whether an earlier release did.
+    /// The list's entry, when NATS stored it, and whether an earlier release wrote it.
     pub(super) listed: &'a Content,
     pub(super) written_micros: u64,
     pub(super) is_legacy: bool,
@@ -27,7 +27,7 @@ pub(super) enum Step {
     Follow(Listing),
     /// Write this into the list.
     Restore(Listing),
-    /// Delete the pipeline with this id, here and in the list: somebody has deleted it before.
+    /// Delete the pipeline with this id, here and in the list, because it was already deleted elsewhere.
     Delete(u64),
     /// Give up the name, and keep the files.
     MoveAside,
@@ -52,12 +52,14 @@ impl Facts<'_> {
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
-            // Earlier releases don't tell of their events, and erase a replica whose id leaves the list.
+            // Earlier releases don't report whether they have events, and erase a replica whose id leaves the
+            // list.
             Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
                 restore()
             }
             Content::Declared(_) => Step::MoveAside,
-            // An earlier release has deleted some pipeline of this name. Only the order can tell which.
+            // An earlier release has deleted a pipeline of this name, without its id. Only the timestamps
+            // show which one.
             Content::Deleted(None) => match own.seen_micros {
                 0 if self.written_micros < own.listing.changed_micros => restore(),
                 seen if self.written_micros < seen => restore(),

@@ -1,4 +1,4 @@
-//! The agents of the program that the server belongs to.
+//! The agents of the program that embeds the server.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn status(agent: AgentStatus) -> api::AgentStatus {
     })
 }
 
-/// List the agents of the program that the server belongs to
+/// List the agents of the program that embeds the server
 #[utoipa::path(
     get,
     path = "/api/v1/agents",
@@ -48,9 +48,9 @@ pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
     json(StatusCode::OK, &agents.map(status).collect::<Vec<_>>())
 }
 
-/// Create an agent anew, with its state
+/// Restart an agent, keeping its state
 ///
-/// The agent first handles the messages that it has.
+/// The agent first handles its pending messages.
 #[utoipa::path(
     post,
     path = "/api/v1/agents/{agent}/restart",

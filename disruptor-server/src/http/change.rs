@@ -11,15 +11,15 @@ use super::manage::{blocking, details, read_definition};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Payload, Shared, find};
 
-/// The longest time for which a request waits for the present events of stages.
+/// How long a request waits for stages to finish their current events.
 const STOP: Duration = Duration::from_secs(5);
 
 /// Change the definition of a pipeline
 ///
-/// The events stay, and stages with the same name go on where they are. A stage that the new definition
-/// doesn't have loses its place. Clients are asked to come again while this happens, which takes some
-/// milliseconds. In a cluster, a `local` pipeline can become `quorum` or `async`: the other servers then copy
-/// its events.
+/// The events are kept, and stages with the same name resume at their positions. A stage that the new
+/// definition omits loses its position. Clients are asked to retry during the change, which takes a few
+/// milliseconds. In a cluster, a `local` pipeline can become `quorum` or `async`: the other servers then
+/// replicate its events.
 #[utoipa::path(
     put,
     path = "/api/v1/disruptor/{pipeline}",

@@ -18,10 +18,10 @@ use super::{Path, Payload, Shared};
 use crate::app::App;
 use crate::cluster::Cluster;
 
-/// The longest time for which a request waits until another server has handed over.
+/// How long a request waits for another server to hand over.
 const HANDOVER: Duration = Duration::from_secs(15);
 
-/// The longest time for which a request waits for a server that is to be joined.
+/// How long a join request waits for the other server.
 const JOIN: Duration = Duration::from_secs(5);
 
 fn member_state(state: membership::State) -> MemberState {
@@ -116,7 +116,7 @@ pub(super) async fn show(State(app): State<Shared>) -> Result<Response, Failure>
 
 /// Make this server the leader of a pipeline
 ///
-/// The present leader finishes what it has taken, and then hands over. Nothing is lost.
+/// The current leader finishes the requests that it has accepted, and then hands over. Nothing is lost.
 #[utoipa::path(
     post,
     path = "/api/v1/cluster/pipelines/{pipeline}/promote",
@@ -136,9 +136,9 @@ pub(super) async fn promote(
 
 /// Continue a pipeline from this server's replica
 ///
-/// For a pipeline that has stopped because too few replicas are left, or because they differ. Acknowledged
-/// events that only other replicas have are no longer part of the pipeline afterwards, so call the server
-/// whose events are to stay.
+/// Use this when a pipeline has stopped because too few replicas are left, or because they have diverged.
+/// Acknowledged events that exist only on other replicas are dropped from the pipeline, so call the server
+/// whose events you want to keep.
 #[utoipa::path(
     post,
     path = "/api/v1/cluster/pipelines/{pipeline}/resolve",

@@ -29,8 +29,8 @@ impl Connection {
         (Self(Arc::new(State { ends_when_closed: AtomicBool::new(false), _is_open: is_open })), ended)
     }
 
-    /// Ends the current response when the client closes its sending side. Other responses are sent to their
-    /// end, but a follower's has none.
+    /// Ends the current response when the client closes its sending side. Other responses are sent to
+    /// completion, but a follower's response never completes.
     pub(super) fn end_when_closed(&self) {
         // Relaxed: only the connection's task uses the flag.
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
@@ -41,7 +41,7 @@ impl Connection {
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the client of a response without an end has gone. Otherwise the task is woken when it goes.
+    /// Whether the client of an endless response has disconnected. If not, the task is woken when it does.
     pub(super) fn is_abandoned<R: AsyncRead + Unpin>(
         &self,
         input: &Input<R>,

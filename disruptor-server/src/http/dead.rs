@@ -19,7 +19,7 @@ use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters, scope};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
-/// The most dead letters in an answer.
+/// The maximum number of dead letters in a response.
 const MOST: u64 = 10_000;
 
 /// Which dead letters to read.
@@ -27,19 +27,19 @@ const MOST: u64 = 10_000;
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeadQuery {
-    /// The number of the first one.
+    /// The number of the first dead letter to return.
     #[param(required = false, value_type = i64, minimum = 0)]
     from: Option<Count>,
-    /// The largest number of dead letters; 10,000 at most.
+    /// The maximum number of dead letters to return, up to 10,000.
     #[param(required = false, value_type = i64, minimum = 0)]
     limit: Option<Count>,
-    /// Only those of this stage.
+    /// Return only the dead letters of this stage.
     #[param(required = false)]
     stage: Option<String>,
-    /// Also those that somebody has sent again or dismissed.
+    /// Include dead letters that were resent or dismissed.
     #[param(required = false)]
     done: bool,
-    /// Begins with the newest, and goes back from there. `from` then has the largest number.
+    /// Return the newest first. `from` is then the highest number to return.
     #[param(required = false)]
     newest: bool,
 }
@@ -63,7 +63,7 @@ fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer,
 
 /// List the events that stages gave up on
 ///
-/// Each line is a dead letter that nobody has published again or dismissed. `done=true` adds the others.
+/// Each line is a dead letter that hasn't been resent or dismissed. `done=true` includes the others.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/dead",
@@ -123,7 +123,7 @@ struct Named {
     scope: String,
     event: Sequence,
     settlement: Option<Settlement>,
-    /// The same, without what was done through the letters of other stages.
+    /// The settlement of this dead letter alone, ignoring those of other stages for the same event.
     own_settlement: Option<Settlement>,
 }
 
@@ -151,15 +151,15 @@ impl Named {
     }
 }
 
-/// What says which letters are settled can't be read.
+/// The error for when the settlements of dead letters can't be read.
 fn unreadable(error: std::io::Error) -> Failure {
     Failure::new(StatusCode::INTERNAL_SERVER_ERROR, format!("can't tell which letters are settled: {error}"))
 }
 
 /// Publish a dead letter's event again
 ///
-/// The event gets a new sequence, and passes through all stages. A body replaces its data. However often you
-/// ask for this, the event is published once.
+/// The event gets a new sequence, and passes through all stages. A request body replaces its data. The
+/// request is idempotent: the event is published only once.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",
@@ -190,14 +190,14 @@ pub(super) async fn resend(
         let stream = hosted.pipeline.stream();
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
-                // One id for the letters of all stages, which may be resent at the same time.
+                // The dead letters of all stages share one id, because they may be resent concurrently.
                 let id = format!("dead/event-{}", named.event);
                 return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }
             if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
                 return Err(Failure::bad_request(format!("the new data isn't JSON: {error}")));
             }
-            // Strings in JSON have no line ends, so these are only between its parts.
+            // JSON strings can't contain raw line breaks, so these are only whitespace between tokens.
             let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
             let line: Vec<u8> = body.iter().map(|byte| if is_end(byte) { b' ' } else { *byte }).collect();
             let message = letter.event.with_payload(&line).message().json();
@@ -214,8 +214,8 @@ pub(super) async fn resend(
 
 /// Dismiss a dead letter
 ///
-/// It stays where it is, but counts as done: alerts and lists of open letters leave it out. It can still be
-/// published again.
+/// It is kept, but counts as done: alerts and lists of open dead letters omit it. It can still be published
+/// again.
 #[utoipa::path(
     delete,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",

@@ -43,24 +43,24 @@ const REQUEST_HEADERS: [HeaderName; 10] = [
 const RESPONSE_HEADERS: [HeaderName; 5] =
     [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
 
-/// How often a request that waits looks whether its server still leads.
+/// How often a waiting request checks that its target is still the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time that a former leader has to answer what it has taken.
+/// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request waits for a handover, or for a pipeline that another server has just created. Both take
-/// less than the second after which a client would come again.
+/// less than the one second after which a client would retry.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often it looks meanwhile.
+/// How often the request polls during that wait.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The address of the client that has sent a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller(pub(super) IpAddr);
 
-/// Returns the client for which a request says that it is forwarded.
+/// Returns the original client that a forwarded request names.
 pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
     headers.get(FORWARDED_FOR)?.to_str().ok()?.parse().ok()
 }
@@ -136,7 +136,7 @@ impl Leader {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(Failure::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
         };
-        // While servers disagree about the leader, a request could go round in a circle.
+        // While servers disagree about the leader, a request could be forwarded in a loop.
         if headers.contains_key(FORWARDED_FOR) {
             let here = cluster.node();
             let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
@@ -150,7 +150,7 @@ impl Leader {
         Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url }))
     }
 
-    /// Returns the leader's address for what a request asks for here.
+    /// Returns the URL of the same resource on the leader.
     fn address(&self, target: &Uri) -> Result<Uri, Failure> {
         let path = target.path_and_query().map_or("", |path| path.as_str());
         format!("{}{path}", self.url).parse().map_err(|error| {
@@ -213,7 +213,7 @@ impl Leader {
             };
             Body::from(whole.to_bytes())
         } else {
-            // Acknowledgements of lines. As at the leader, an error is their last line.
+            // Streamed acks for NDJSON. As on the leader, an error is reported as the last line.
             let begin = Some((body.into_data_stream(), abandoned, node));
             Body::from_stream(futures_util::stream::unfold(begin, async |state| {
                 let (mut lines, mut abandoned, node) = state?;
@@ -233,8 +233,9 @@ impl Leader {
         Ok(response)
     }
 
-    /// Ends when a response is no longer worth waiting for, with the reason. A timeout can't tell that:
-    /// streams of lines may last for ever, and a machine without power closes no connection.
+    /// Completes, with the reason, when a response is no longer worth waiting for. A timeout can't decide
+    /// that, because NDJSON streams may last forever; and a machine that loses power doesn't close its
+    /// connections.
     async fn abandoned(self, app: Shared) -> &'static str {
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -251,7 +252,8 @@ impl Leader {
     }
 }
 
-/// Returns a server's address for others. One that listens on all its addresses is at that of its gossip.
+/// Returns the URL at which others can reach a server. A wildcard host is replaced with the server's gossip
+/// address.
 fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
     let url = url.trim_end_matches('/');
     let any = ["//0.0.0.0:", "//[::]:"].into_iter().find(|any| url.contains(any));
@@ -272,7 +274,7 @@ fn cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 
-/// Nothing was sent, so the client can repeat any request.
+/// Nothing was sent, so the client can retry any request.
 fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     let reason = cause(error);
     let help = if reason.contains("certificate") {
@@ -284,7 +286,7 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
 
-/// The request may have had its effect. Clients repeat a 503 blindly, so this is a 502.
+/// The request may have taken effect. Clients retry a 503 blindly, so this is a 502.
 fn unanswered(node: &str, reason: &str) -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have had its effect; send it again with the same Idempotency-Key")

@@ -1,4 +1,4 @@
-//! Decides whether a request may go on.
+//! Decides whether a request may proceed.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -13,8 +13,8 @@ use crate::auth::{Role, digest};
 use crate::clients::Client;
 use crate::settings::Settings;
 
-/// Checks who sends a request, from where, and how often. Returns the name of the token's holder. Without a
-/// `client`, another server has forwarded the request, and has counted it for its real client.
+/// Checks a request's token, origin and rate. Returns the name of the token's holder. `client` is `None` if
+/// another server forwarded the request and has already counted it against the real client's limit.
 pub(super) fn check<B>(
     app: &App,
     client: Option<&Client>,
@@ -31,7 +31,8 @@ pub(super) fn check<B>(
             .retry(Duration::from_secs(1)));
     }
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
-    // The dashboard's files have no data. If it loads, it can show why its requests are refused.
+    // The dashboard's files contain no data. Once loaded, the dashboard can show why its requests are
+    // rejected.
     if !page::has(path) {
         check_origin(&settings, headers)?;
     }
@@ -80,7 +81,7 @@ fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<S
     Ok(token.name.clone())
 }
 
-/// Returns a header as text. Other bytes become a text that matches no name.
+/// Returns a header as a string. A value that isn't text becomes a string that matches no name.
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
@@ -97,8 +98,8 @@ pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
 
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
     let is_own = site(origin).is_some_and(|site| {
-        // A proxy replaces `Host`, so the browser must say that the page is the server's own. Without tokens,
-        // that is also true of a foreign page whose name was pointed at the proxy.
+        // A proxy replaces `Host`, so rely on the browser to report a same-origin request. That isn't enough
+        // without tokens: a foreign page whose DNS name was rebound to the proxy is same-origin too.
         let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
             && (!settings.tokens.is_empty() || is_local(site));
         is_proxied || text(headers, HOST).is_some_and(|host| host == site)
@@ -106,14 +107,16 @@ fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
     is_own || settings.origins.iter().any(|allowed| allowed == origin)
 }
 
-/// Refuses pages of other sites that call the server through the browser of somebody who can reach it.
+/// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
+/// the server.
 fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure> {
     if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
         let detail = format!("pages of {} may not call this server", origin.escape_debug());
         let help = "add the origin to `server.origins` in the configuration";
         return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
     }
-    // Without tokens, a page could reach the server under a name of its own that leads to this machine.
+    // Without tokens, a page could reach the server by pointing its own DNS name at this machine (DNS
+    // rebinding).
     let host = text(headers, HOST).unwrap_or_default();
     let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
     if settings.tokens.is_empty() && !is_local(&host) && !is_listed() {
@@ -127,7 +130,7 @@ fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure>
     Ok(())
 }
 
-/// Whether a `Host` header means this machine. An address can't be one that a page's name leads to.
+/// Whether a `Host` header refers to this machine. IP addresses are safe, because DNS rebinding needs a name.
 fn is_local(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -16,15 +16,15 @@ pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event
 /// In a response with events: the `Last-Event-ID` with which to resume if none of them arrives.
 pub(super) const RESUME_ID: HeaderName = HeaderName::from_static("disruptor-last-event-id");
 
-/// In a response with events: what tells their pipeline from others with its name.
+/// In a response with events: the id that distinguishes their pipeline from others with the same name.
 pub(super) const INSTANCE: HeaderName = HeaderName::from_static("disruptor-instance");
 
 pub(super) const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// Makes nginx pass each part of a response on at once.
+/// Stops nginx from buffering the response.
 pub(super) const UNBUFFERED: (HeaderName, HeaderValue) = (ACCEL_BUFFERING, HeaderValue::from_static("no"));
 
-/// Whether an `Accept` header has this text, in any case.
+/// Whether an `Accept` header contains this string, ignoring case.
 pub(super) fn accepts(headers: &HeaderMap, media: &str) -> bool {
     headers.get_all(ACCEPT).iter().any(|accept| {
         accept.as_bytes().windows(media.len()).any(|text| text.eq_ignore_ascii_case(media.as_bytes()))

@@ -13,7 +13,7 @@ use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Shared, find, is_replicated};
 use crate::observe::{CLUSTER, HttpMetrics};
 
-/// Tell whether the server and all its pipelines work
+/// Check the health of the server and all its pipelines
 ///
 /// Needs no token. The status code tells a load balancer whether this server takes events; the field `status`
 /// has the level of the worst alert. A replicated pipeline may be without a leader for three seconds.
@@ -29,7 +29,8 @@ use crate::observe::{CLUSTER, HttpMetrics};
 )]
 pub(super) async fn health(State(app): State<Shared>) -> Response {
     let is_open = app.settings().tokens.is_empty();
-    // Anybody may ask this. The health of a pipeline needs a token, and has the reason.
+    // This route is public, so it omits the reason. The pipeline's own health route has it, and needs a
+    // token.
     let problems = app.outages().0.into_iter().map(|(name, outage)| match name.as_str() {
         _ if is_open => (name, outage.reason),
         CLUSTER => (name, "see the alerts".to_owned()),
@@ -45,9 +46,9 @@ fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response
     json(code, &build!(Health { healthy: problems.is_empty(), problems, status }))
 }
 
-/// Tell whether a pipeline works
+/// Check the health of a pipeline
 ///
-/// It does if it takes events and its stages run, here or on the server that leads it.
+/// A pipeline is healthy if it accepts events and its stages run, on this server or on its leader.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/health",
@@ -111,7 +112,7 @@ pub(super) async fn version() -> Response {
 )]
 pub(super) async fn metrics(State(app): State<Shared>) -> Response {
     let counters = &app.counters;
-    // Relaxed: counters for people.
+    // Relaxed: the counters are only for monitoring.
     text_response(app.observer.metrics(HttpMetrics {
         uptime: app.started.elapsed(),
         refused_connections: counters.refused_connections.load(Ordering::Relaxed),

@@ -33,10 +33,10 @@ use super::{Shared, cors, guard, quick};
 use crate::clients::Client;
 use crate::tls::Acceptor;
 
-/// The longest time for the handshake of TLS.
+/// The timeout of the TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// The time that a reader has for its last events when the server stops.
+/// How long a reader has to receive its last events when the server stops.
 const LAST_READ: Duration = Duration::from_secs(2);
 
 /// Accepts connections until the server stops, and then waits until all of them have ended.
@@ -58,7 +58,8 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
                 }
                 connections.spawn(connect(stream, peer, Arc::clone(&app), router.clone()));
             }
-            // The client has gone, or this process has too many files open. Both pass.
+            // The client has disconnected, or this process has too many open files. Both errors are
+            // transient.
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
@@ -66,7 +67,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Says that there are too many connections, if the client's system takes that at once.
+/// Responds that there are too many connections, if that can be written without blocking.
 fn refuse(mut stream: TcpStream) {
     tokio::spawn(async move {
         let body = Failure::later("the server has too many connections").code(Code::RateLimited).to_line();
@@ -82,9 +83,9 @@ fn refuse(mut stream: TcpStream) {
 }
 
 async fn connect(stream: TcpStream, peer: SocketAddr, app: Shared, router: Router) {
-    // Small answers leave at once. Without this, some wait for 40 ms.
+    // Send small responses immediately. With Nagle's algorithm, some are delayed by 40 ms.
     let _ = stream.set_nodelay(true);
-    // A reader that has vanished is noticed although nothing is sent.
+    // TCP keepalive detects a reader that has vanished, even while nothing is sent.
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20));
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
@@ -104,8 +105,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = app.clients.get(peer.ip());
-    // A stop wakes this task from now on, and `is_stopping` then tells what has happened. To ask the receiver
-    // each time would take longer, since all connections share it.
+    // From now on a stop wakes this task, which then checks `is_stopping`. Polling the receiver each time
+    // would be slower, because all connections share it.
     let mut stops = app.stops();
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
@@ -156,7 +157,7 @@ async fn serve_with_hyper<S>(
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
     let has_ended = poll_fn(|context| {
-        // A broken connection needs no report: the client knows, and nobody else asks.
+        // A broken connection isn't logged: it concerns only the client, which already knows.
         if served.as_mut().poll(context).is_ready() || connection.is_abandoned(&input, context) {
             Poll::Ready(true)
         } else if app.is_stopping() {
@@ -168,7 +169,8 @@ async fn serve_with_hyper<S>(
     if !has_ended.await {
         served.as_mut().graceful_shutdown();
         if reads.load(Ordering::Relaxed) {
-            // A reader that doesn't take what it gets would hold up the stop. It can go on later by sequence.
+            // A reader that doesn't drain its response would delay the shutdown. It can resume later by
+            // sequence.
             let _ = tokio::time::timeout(LAST_READ, served).await;
         } else {
             let _ = served.await;

@@ -17,7 +17,7 @@ use super::{Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Hosted, Refusal};
 
-/// The longest time for which a request waits for the present events of stages.
+/// How long a request waits for stages to finish their current events.
 const STOP: Duration = Duration::from_secs(5);
 
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
@@ -43,7 +43,7 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Runs a function that waits for the disk, without holding up other requests.
+/// Runs a function that blocks on the disk, without holding up other requests.
 pub(super) async fn blocking<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -51,7 +51,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
-/// Reads a definition and checks it, so that every mistake has its line.
+/// Parses and validates a definition, so that every error has a line number.
 pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Definition, Vec<Problem>> {
     let document = Document::parse("", body).map_err(ConfigError::into_syntax_problems)?;
     let definition = document.read()?;
@@ -231,7 +231,7 @@ pub(super) async fn stop(
     Ok(json(if busy.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
 }
 
-/// The form of a topology.
+/// The format of a topology.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum TopologyFormat {
@@ -245,15 +245,15 @@ pub(super) enum TopologyFormat {
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TopologyQuery {
-    /// Data, or a drawing.
+    /// Whether to return data or a diagram.
     #[param(required = false, inline)]
     format: Option<TopologyFormat>,
 }
 
 /// Show the stages of a pipeline and their order
 ///
-/// The answer also has drawings as text, for Mermaid and for Graphviz. With `format=svg`, it is a drawing
-/// itself.
+/// The response includes diagram sources for Mermaid and Graphviz. With `format=svg`, the response is an SVG
+/// image instead.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/topology",

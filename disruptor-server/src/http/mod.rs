@@ -44,10 +44,10 @@ use problem::Failure;
 
 type Shared = Arc<App>;
 
-/// The longest time that a request waits until the replicas have what it has changed.
+/// How long a request waits for its change to be replicated.
 const NOTES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most names that an error offers instead of an unknown one.
+/// The maximum number of alternatives that an error lists for an unknown name.
 const MAX_LISTED_NAMES: usize = 20;
 
 struct Token;
@@ -185,7 +185,7 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
 }
 
 /// Returns a pipeline for a change that only its leader may make. A standby gets here if the leader has just
-/// changed, or if the address spells the name with escapes.
+/// changed, or if the name is percent-encoded in the URL.
 fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     let hosted = find(app, name)?;
     match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
@@ -198,7 +198,7 @@ fn is_replicated(app: &App, name: &str) -> bool {
     app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
 }
 
-/// Waits until the next leader would have the notes that a request has saved.
+/// Waits until the notes that a request has saved are replicated, so that they survive a failover.
 fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
     if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
         return Ok(());
@@ -209,7 +209,7 @@ fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
     .help("send the request again"))
 }
 
-/// The query of a request. Unknown parameters are errors, so that nobody waits for one that is misspelt.
+/// The query of a request. Unknown parameters are errors, so that a misspelled one isn't silently ignored.
 struct Query<T>(T);
 
 impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
@@ -225,8 +225,7 @@ impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// A number in a query that can't be negative. Programs that read the API's description know it as an
-/// `int64`.
+/// A non-negative number in a query. The OpenAPI description declares it as an `int64`.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "i64")]
 struct Count(u64);
@@ -239,7 +238,7 @@ impl TryFrom<i64> for Count {
     }
 }
 
-/// The parts of an address that name something.
+/// The path parameters of a request.
 struct Path<T>(T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {

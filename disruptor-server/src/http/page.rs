@@ -8,7 +8,7 @@ use axum::routing::get;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Its files: address, type and text.
+/// Its files: path, content type and content.
 const FILES: [(&str, &str, &str); 16] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("../../page/style.css")),
@@ -33,7 +33,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
     img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Whether a path is one of the page's files. They have no data, so that they need no token.
+/// Whether a path is one of the page's files. They contain no data, so they need no token.
 pub(super) fn has(path: &str) -> bool {
     FILES.iter().any(|(address, ..)| *address == path)
 }
@@ -46,7 +46,7 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
             (CONTENT_SECURITY_POLICY, POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
-            // A browser asks again after an update of the server.
+            // Browsers revalidate, so that they pick up an upgrade of the server.
             (CACHE_CONTROL, "no-cache"),
         ];
         router.route(address, get(async move || (headers, text)))

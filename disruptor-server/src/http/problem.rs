@@ -1,4 +1,4 @@
-//! Errors as clients get them: problem details (RFC 9457) with cause and remedy.
+//! Errors as clients get them: problem details (RFC 9457) with a cause and a hint.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use utoipa::{IntoResponses, ToSchema};
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Failure(Box<Refusal>);
 
-/// What an operation answers beside the statuses that it describes itself.
+/// The default response of an operation, for statuses that it doesn't describe itself.
 #[derive(IntoResponses)]
 #[response(
     status = "default",
@@ -45,7 +45,7 @@ impl Failure {
         Self::new(StatusCode::BAD_REQUEST, detail)
     }
 
-    /// The server can't do this now, but can soon.
+    /// A temporary failure: the client should retry soon.
     pub(crate) fn later(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
     }
@@ -83,7 +83,7 @@ impl Failure {
         self
     }
 
-    /// Adds events that the request has stored before it failed.
+    /// Adds the number of events that the request stored before it failed.
     pub(crate) fn stored_before(mut self, events: u64) -> Self {
         if events > 0 {
             *self.0.stored.get_or_insert(0) += events;
@@ -127,7 +127,7 @@ impl From<disruptor_decode::Error> for Failure {
 }
 
 impl From<Refusal> for Failure {
-    /// Takes the refusal of another server. Earlier releases send no code.
+    /// Converts an error response from another server. Earlier releases send no code.
     fn from(mut refusal: Refusal) -> Self {
         if refusal.code == Code::Unknown {
             refusal.code = Code::of_status(refusal.status);
@@ -212,7 +212,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// An answer in JSON that ends with a line end, so that it looks right in a terminal.
+/// A JSON response with a trailing newline, so that it looks right in a terminal.
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     let mut text = Vec::with_capacity(256);
     if let Err(error) = serde_json::to_writer(&mut text, value) {

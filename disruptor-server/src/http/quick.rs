@@ -1,5 +1,5 @@
-//! The fast path for small publish requests, on which hyper would spend half of the processor time. At the
-//! first request of any other kind, the connection goes to hyper for good. `tests/api/paths.rs` compares the
+//! The fast path for small publish requests, for which hyper would take half of the CPU time. At the first
+//! request of any other kind, the connection falls back to hyper for good. `tests/api/paths.rs` compares the
 //! two.
 
 use std::future::poll_fn;
@@ -34,8 +34,8 @@ const READ_BYTES: usize = 4 << 10;
 
 const MAX_HEADERS: usize = 32;
 
-/// Answers requests until one comes that isn't served here. Returns what has been read of that, or `None` if
-/// the connection has ended. A stop of the server must wake this task.
+/// Serves requests until one arrives that the fast path can't handle. Returns the bytes already read of that
+/// request, or `None` if the connection has ended. A stop of the server must wake this task.
 pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> Option<Bytes>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -56,7 +56,8 @@ where
                     if let Poll::Ready(bytes) = reading.as_mut().poll(context) {
                         return Poll::Ready(bytes.unwrap_or(0));
                     }
-                    // The timer isn't set again for each request, because that takes longer than to look.
+                    // Resetting the timer for each request would cost more than checking the deadline when it
+                    // fires.
                     while timer.as_mut().poll(context).is_ready() {
                         if last_request.elapsed() >= pause {
                             return Poll::Ready(0);
@@ -66,7 +67,7 @@ where
                     if app.is_stopping() { Poll::Ready(0) } else { Poll::Pending }
                 });
                 if bytes.await == 0 {
-                    // An unfinished request gets its answer from the library.
+                    // Let hyper respond to an incomplete request.
                     return (!read.is_empty()).then(|| read.freeze());
                 }
                 continue;
@@ -78,7 +79,7 @@ where
         let ends = app.is_stopping();
         written.clear();
         write(response, date.at(last_request), ends, &mut written).await;
-        // After an error the client has gone.
+        // A write error means that the client has disconnected.
         if stream.write_all(&written).await.is_err() || stream.flush().await.is_err() || ends {
             let _ = stream.shutdown().await;
             return None;
@@ -93,11 +94,11 @@ async fn publish_request(app: &App, request: Request<Bytes>) -> Response {
     published.await.unwrap_or_else(IntoResponse::into_response)
 }
 
-/// Something isn't served here.
+/// The fast path can't handle this request.
 #[derive(Debug)]
 struct Unusual;
 
-/// Takes the first request out of what has been read, once it is whole.
+/// Takes the first request out of the read buffer, once it is complete.
 fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> {
     if read.is_empty() {
         return Ok(None);
@@ -151,7 +152,7 @@ fn read_headers(headers: &[httparse::Header<'_>]) -> Option<(HeaderMap, usize)> 
     Some((map, length?))
 }
 
-/// Writes an answer. `ends` says that the connection ends after it.
+/// Writes a response. `ends` says that the connection closes after it.
 async fn write(response: Response, date: &str, ends: bool, into: &mut Vec<u8>) {
     let (parts, mut body) = response.into_parts();
     let mut text = Bytes::new();

@@ -1,4 +1,4 @@
-//! What is wrong, and what happened in the last day.
+//! Alerts, and the history of the last day.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -12,9 +12,9 @@ use super::problem::{Failure, OtherResponses, json};
 use super::{Count, Path, Query, Shared, find};
 use crate::util::lock;
 
-/// List what is wrong
+/// List the active alerts
 ///
-/// The worst comes first. Each alert says since when it is so, and what to do about it.
+/// The most severe alert comes first. Each says when it began, and what to do about it.
 #[utoipa::path(
     get,
     path = "/api/v1/alerts",
@@ -58,8 +58,8 @@ pub(super) struct HistoryQuery {
     /// The last hour, or the last day.
     #[param(required = false, inline)]
     span: Option<Span>,
-    /// The most points for each figure. Several are merged: a point then has their mean rate, their largest
-    /// backlog and latency, and all failures.
+    /// The maximum number of points for each metric. Adjacent points are merged to fit: a merged point has
+    /// their mean rate, their maximum backlog and latency, and the sum of their failures.
     #[param(required = false, value_type = i64, minimum = 1)]
     points: Option<Count>,
 }
@@ -97,7 +97,7 @@ pub(super) async fn history(
 
 /// Show what a pipeline did in the last hour or day
 ///
-/// It has a list for each figure of each stage.
+/// The response has a series for each metric of each stage.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/history",

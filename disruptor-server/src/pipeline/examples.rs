@@ -1,5 +1,5 @@
-//! Tries the examples that stand beside a pipeline's definition. Stages that send events anywhere, or write
-//! them, pass every event instead.
+//! Runs the examples in a pipeline's definition. Stages that would send or write events just pass them on
+//! instead.
 
 use std::path::Path;
 use std::thread;
@@ -17,31 +17,31 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long an example may take. A filter may never end.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an example has shown.
+/// The result of running an example.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExampleResult {
     /// The example's name, or its number.
     pub name: String,
-    /// Its place in the definition, as a JSON pointer.
+    /// Its path in the definition, as a JSON pointer.
     pub place: String,
-    /// What isn't as the example says. Without any, it is right.
+    /// How the result differs from the example. Empty if the example passes.
     pub differences: Vec<Difference>,
 }
 
-/// What isn't as an example says.
+/// A difference between an example and the actual result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Difference {
     /// The stage.
     pub stage: String,
-    /// Whether this is about events that the stage refuses.
+    /// Whether this is about events that the stage rejects.
     pub is_about_refusals: bool,
-    /// What the example says: the data of events, or parts of reasons.
+    /// What the example expects: event data, or substrings of rejection reasons.
     pub expected: Vec<String>,
-    /// What has come of it.
+    /// What the stage actually produced.
     pub found: Vec<String>,
 }
 
-/// Tries all examples of a definition. Their pipelines are created in `directory`, which must be empty.
+/// Runs all examples of a definition. Their pipelines are created in `directory`, which must be empty.
 pub(crate) fn run_examples(
     definition: &Definition,
     kinds: &StageKinds,
@@ -114,7 +114,7 @@ fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Proble
     Ok(differences)
 }
 
-/// Whether two values are the same to jq, for which 1 and 1.0 are.
+/// Whether two values are equal in jq's sense, where 1 equals 1.0.
 fn is_same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Number(one), Value::Number(other)) => one == other || one.as_f64() == other.as_f64(),

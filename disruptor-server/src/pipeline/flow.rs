@@ -84,8 +84,8 @@ impl Flow {
         self.plan.order().iter().map(|stage| self.graph.name(*stage)).filter(|name| *name != JOURNAL)
     }
 
-    /// Returns the order of the stages behind the journal as the engine reads it, or `None` if there are
-    /// none.
+    /// Returns the order of the stages downstream of the journal in the engine's syntax, or `None` if there
+    /// are none.
     pub(super) fn consumers(&self) -> Option<String> {
         let mut chains = Vec::new();
         for stage in self.plan.order().iter().filter(|stage| self.graph.name(**stage) != JOURNAL) {
@@ -105,7 +105,7 @@ impl Flow {
         stages.into_iter().flatten().map(|stage| self.graph.name(*stage))
     }
 
-    /// Returns the names of all stages that come before this one, directly or not, in order.
+    /// Returns the names of all stages that are directly or indirectly upstream of this one, in order.
     pub(super) fn before<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         let stage = self.graph.stage_named(name);
         let is_before =
@@ -114,7 +114,7 @@ impl Flow {
     }
 }
 
-/// Returns where the flow names a stage first.
+/// Returns the offset of the first mention of a stage in the flow.
 fn place_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
     let names = chains.iter().flat_map(|chain| chain.names());
@@ -166,7 +166,7 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
     problems
 }
 
-/// Makes the journal the first stage. It is, even if the flow doesn't say so.
+/// Makes the journal the first stage, even if the flow omits it.
 fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
     if let Some(journal) = graph.stage_named(JOURNAL) {
         let before = graph.edges().find(|(_, _, to)| *to == journal);
@@ -211,7 +211,7 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     });
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
     let help = match (finding.code, &names[..]) {
-        // The macro's other way out, to list fields, doesn't exist here.
+        // The macro's other fix, listing the fields, isn't available here.
         (disruptor_topology::Code::Conflict, [first, second, ..]) => {
             format!("order them with `{first} -> {second}`")
         }

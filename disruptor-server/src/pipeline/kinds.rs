@@ -38,7 +38,7 @@ impl StageKinds {
         if problems.is_empty() { Ok(()) } else { Err(problems) }
     }
 
-    /// Returns the same for a dry run of examples, in which stages and inputs need no permissions.
+    /// Returns a copy for a dry run of examples, in which stages and inputs need no permissions.
     #[must_use]
     pub(crate) fn dry_run(&self) -> Self {
         let mut kinds = self.apart().local();
@@ -46,7 +46,7 @@ impl StageKinds {
         kinds
     }
 
-    /// Returns the same for another server, whose pipelines can't publish to those of this.
+    /// Returns a copy for another server, whose pipelines can't publish to this server's.
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
@@ -54,7 +54,7 @@ impl StageKinds {
         kinds
     }
 
-    /// Returns the same for `disruptor run`: see [`Sources`].
+    /// Returns a copy for `disruptor run`: see [`Sources`].
     #[must_use]
     pub(crate) fn local(self) -> Self {
         Self { sources: self.sources.local(), ..self }

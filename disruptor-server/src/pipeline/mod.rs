@@ -62,7 +62,7 @@ const DEFINITION: &str = "pipeline.json";
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
 
-/// The note of a stream that says whether an operator has stopped its stages, and its value if so.
+/// The name of the note that records whether an operator has stopped the stages, and its value if so.
 const STAGES_NOTE: &str = "stages";
 const STOPPED: &[u8] = b"stopped";
 
@@ -71,7 +71,7 @@ const STOPPED: &[u8] = b"stopped";
 pub struct Pipeline {
     directory: PathBuf,
     definition: api::Definition,
-    /// What [`definition`](Self::definition) lends.
+    /// The cached view that [`definition`](Self::definition) returns.
     released: OnceLock<Definition>,
     stream: Stream,
     /// The number of events when the pipeline was opened.
@@ -86,7 +86,7 @@ pub struct Pipeline {
     _membership: Membership,
 }
 
-/// What a definition says about its stages, checked.
+/// The validated stages of a definition.
 #[derive(Clone, Debug)]
 struct Plan {
     flow: Flow,
@@ -167,7 +167,7 @@ impl Pipeline {
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
-        // Last, because a change that fails is taken back, and its stages must resume where they were.
+        // Done last, because a failed change is rolled back, and its stages must then resume where they were.
         if let Some(before) = before.filter(|before| *before != definition) {
             change::apply(&stream, &before, &definition, &plan.flow).map_err(|error| failed(&error))?;
         }
@@ -215,7 +215,7 @@ impl Pipeline {
         Plan::new(definition, kinds).map(drop)
     }
 
-    /// Returns the stream that clients publish to. To read events as they are behind a stage, use
+    /// Returns the stream that clients publish to. To read events as they appear downstream of a stage, use
     /// [`reader`](Self::reader).
     #[must_use]
     pub fn stream(&self) -> &Stream {
@@ -240,8 +240,8 @@ impl Pipeline {
         [JOURNAL].into_iter().chain(self.plan.flow.names()).map(str::to_owned).collect()
     }
 
-    /// Reads events, or those that a stage has handled and let pass, with the data that the maps up to there
-    /// have given them.
+    /// Reads all events, or only those that a stage has handled and passed on. In that case their data has
+    /// been transformed by the maps up to that stage.
     ///
     /// # Errors
     /// Returns [`Error::Unknown`] if there is no such stage.
@@ -254,8 +254,8 @@ impl Pipeline {
         }
     }
 
-    /// Waits until a stage has handled an event, and returns what it did. Set a limit of your own: a stage
-    /// may be stopped or stuck.
+    /// Waits until a stage has handled an event, and returns the outcome. Apply your own timeout: a stage may
+    /// be stopped or stuck.
     ///
     /// # Errors
     /// Returns a [`CommitError`] if the event won't be committed.
@@ -268,7 +268,7 @@ impl Pipeline {
         if outcome != Outcome::Handled || view.is_empty() {
             return Ok(outcome);
         }
-        // Filters don't store what they stop.
+        // Filters don't store an outcome for the events that they drop.
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
         let Ok(Some(event)) = consumer.try_next() else { return Ok(outcome) };
         Ok(match view.pass(&event) {
@@ -294,7 +294,7 @@ impl Pipeline {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
             Some(_) => api::PipelineState::Unavailable,
-            // Stages that never ran here are those of a standby, or were stopped before.
+            // If the stages never ran here, this is a standby or they were stopped earlier.
             None if self.stages.is_stopped().unwrap_or_else(|| self.is_stop_saved()) => {
                 api::PipelineState::Stopped
             }
@@ -342,7 +342,7 @@ impl Pipeline {
         }
     }
 
-    /// Starts the stages for an operator, also after a restart and at the next leader.
+    /// Starts the stages on an operator's request. The choice persists across restarts and failovers.
     pub(crate) fn start_and_save(&self) -> Result<(), Error> {
         let _switch = lock(&self.switch);
         if self.is_stop_saved() {
@@ -352,8 +352,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Stops the stages for an operator, also after a restart and at the next leader. They stop here even if
-    /// that can't be saved: they may be what fills the disk.
+    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. They
+    /// stop on this server even if the choice can't be saved, because they may be what is filling the disk.
     pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
         let _switch = lock(&self.switch);
         let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
@@ -389,8 +389,8 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
     let removed = directory.with_extension("deleted");
     // A deletion may have been interrupted.
     let _ = fs::remove_dir_all(&removed);
-    // Without its definition this is no pipeline. The new name keeps threads that still end from writing to a
-    // new pipeline with the old name.
+    // Without its definition, the directory is no longer a pipeline. Renaming it keeps threads that are still
+    // exiting from writing to a new pipeline with the old name.
     let result = if_there(fs::remove_file(directory.join(DEFINITION)))
         .and_then(|()| if_there(fs::rename(directory, &removed)))
         .and_then(|()| if_there(fs::remove_dir_all(&removed)));
@@ -441,7 +441,7 @@ fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let document = disruptor_engine::config::Document::open(directory.join(DEFINITION));
     document.and_then(|document| document.get()).map_err(|error| {
-        // This isn't a file that the user has written, so the place belongs to the reason.
+        // The user didn't write this file, so the location goes into the reason.
         let named = |problem| {
             let text = Problem { help: None, ..problem }.to_string();
             let help = "correct or restore this file, or let the server's user own it; the events beside it are whole";

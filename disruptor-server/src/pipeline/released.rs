@@ -8,7 +8,7 @@ use super::{Allowed, ExampleResult, Pipeline, StageKinds, examples};
 use crate::released::{Definition, PipelineStatus, list};
 
 impl Pipeline {
-    /// Does what [`new`](Self::new) does.
+    /// Equivalent to [`new`](Self::new).
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -28,7 +28,7 @@ impl Pipeline {
         Self::reopen(directory, kinds).map_err(list)
     }
 
-    /// Does what [`validate`](Self::validate) does.
+    /// Equivalent to [`validate`](Self::validate).
     ///
     /// # Errors
     /// As [`validate`](Self::validate).

@@ -18,7 +18,7 @@ use crate::stages::view::View;
 use crate::stages::{self, Context};
 use crate::util::lock;
 
-/// The time between two looks at stages that are stopping.
+/// How often to check whether the stages have stopped.
 const LOOK: Duration = Duration::from_millis(2);
 
 /// All stages of a pipeline.
@@ -36,7 +36,7 @@ struct Stage {
     recipe: Recipe,
     /// The filters and maps before the stage.
     view: View,
-    /// Locked while its thread decides to end, and while it is started again.
+    /// Locked while the stage's thread decides to exit, and while the stage is restarted.
     running: Arc<Mutex<Running>>,
 }
 
@@ -58,7 +58,7 @@ impl Running {
 }
 
 impl Stage {
-    /// Starts the stage, unless it runs. One that is stuck goes on when it can.
+    /// Starts the stage unless it is running. A stuck stage resumes once it is unblocked.
     fn start(&self, stream: &Stream) {
         let mut running = lock(&self.running);
         if running.has_thread {

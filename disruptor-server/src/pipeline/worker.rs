@@ -25,7 +25,7 @@ pub(super) struct Worker {
     progress: Arc<Progress>,
     /// When the first event of the batch was published, and how many events the batch has.
     batch: Option<(SystemTime, u64)>,
-    /// The spans of the batch's events, if somebody listens.
+    /// The spans of the batch's events, if tracing is enabled.
     spans: Vec<Span>,
 }
 

@@ -1,4 +1,4 @@
-//! A pipeline with what its clients share.
+//! A pipeline with the state that its clients share.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -124,8 +124,8 @@ impl Hosted {
     }
 }
 
-/// The sole use of an idempotency key in a pipeline. A request to several pipelines checks all before it
-/// publishes to any, and no other request may take the key in between.
+/// Exclusive use of an idempotency key in a pipeline. A request to several pipelines checks the key in all of
+/// them before it publishes to any, and no other request may take the key in between.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     hosted: &'a Hosted,

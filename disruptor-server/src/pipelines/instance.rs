@@ -1,4 +1,4 @@
-//! What tells a pipeline from earlier and later ones with its name.
+//! The id that distinguishes a pipeline from earlier and later ones with the same name.
 
 use std::path::Path;
 use std::{fmt, fs, io};
@@ -17,7 +17,8 @@ pub(crate) enum Instance {
 }
 
 impl Instance {
-    /// Reads that of a local pipeline, or gives it one. The pipeline also works without, as on a full disk.
+    /// Reads the instance of a local pipeline, or assigns one. The pipeline also works without one, for
+    /// example on a full disk.
     pub(super) fn of_local(directory: &Path) -> Option<Self> {
         let path = directory.join(FILE);
         match fs::read_to_string(&path) {

@@ -19,10 +19,10 @@ use crate::util::{lock, log};
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 
-/// The longest time until the journal of a pipeline whose definition changes can be opened again.
+/// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN: Duration = Duration::from_secs(5);
 
-/// The time that stages have for their present event when another server takes over.
+/// How long stages have to finish their current event when another server takes over.
 const RELEASE: Duration = Duration::from_secs(2);
 
 fn needs_cluster() -> Problem {
@@ -31,7 +31,7 @@ fn needs_cluster() -> Problem {
         .help("start the server with --cluster, or leave `consistency` out")
 }
 
-/// What happened to a pipeline that was asked for.
+/// The result of a request to create a pipeline.
 #[derive(Debug)]
 pub(crate) enum Created {
     New(Arc<Hosted>),
@@ -44,7 +44,7 @@ pub(crate) enum Created {
 /// Why a pipeline isn't created, changed or deleted.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The definition has mistakes.
+    /// The definition is invalid.
     Wrong(Vec<Problem>),
     /// Another pipeline has the name.
     Conflict(Problem),
@@ -116,7 +116,7 @@ impl Pipelines {
     /// Opens all pipelines in this directory. If one can't be opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         match fs::create_dir_all(directory) {
-            // It is a link that can't be followed, and the next step says why.
+            // It is a broken symlink; the next step reports the error.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
@@ -200,7 +200,7 @@ impl Pipelines {
             let is_same = *known.pipeline.spec() == definition;
             return Ok(if is_same { Created::Known(known) } else { Created::Other(known) });
         }
-        // The check comes first: it also refuses names that lead out of the directory.
+        // Validate first: that also rejects names that would escape the directory.
         let (kinds, name) = (self.kinds(), definition.name.clone());
         Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&name);
@@ -218,13 +218,13 @@ impl Pipelines {
             }
             return Ok(Created::New(self.add(created?)));
         }
-        // It exists with its own definition, and couldn't be opened before.
+        // The pipeline exists with its own definition, but failed to open earlier.
         let known = self.add(Pipeline::reopen(&directory, &kinds)?);
         let is_same = *known.pipeline.spec() == definition;
         Ok(if is_same { Created::Known(known) } else { Created::Other(known) })
     }
 
-    /// Gives a pipeline another definition. Its stages get `limit` to finish their present event.
+    /// Changes a pipeline's definition. Its stages get `limit` to finish their current event.
     pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         if definition.is_replicated() {
             return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, limit);
@@ -258,7 +258,7 @@ impl Pipelines {
             let help = "try again, or delete the pipeline if a stage is stuck";
             return Err(Refusal::Later(Problem::new(text).help(help)));
         }
-        // Requests get this reason, and come again.
+        // Requests get this reason, and retry.
         let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
@@ -311,7 +311,7 @@ impl Pipelines {
                 hosted.drop_publishers();
                 hosted.pipeline.remove().map_err(Refusal::Failed)?;
             }
-            // Only names from the directory are here, so this leads nowhere else.
+            // The failures only list names found in the directory, so this path can't escape it.
             None if self.failure(name).is_some() => self.remove(name)?,
             None => return Ok(false),
         }
@@ -328,7 +328,7 @@ impl Pipelines {
         self.cluster.get().and_then(Weak::upgrade)
     }
 
-    /// Returns the directory in which each pipeline has its own.
+    /// Returns the data directory, in which each pipeline has a subdirectory.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -337,7 +337,7 @@ impl Pipelines {
         self.directory.join(name).join(STREAM)
     }
 
-    /// Makes the directory of a replicated pipeline, and returns the options of its stream.
+    /// Creates the directory of a replicated pipeline, and returns the options of its stream.
     pub(crate) fn prepare(&self, definition: &Definition) -> Result<Options, Vec<Problem>> {
         let options = Pipeline::stream_options(definition, &self.kinds())?;
         let directory = self.stream_directory(&definition.name);
@@ -346,7 +346,7 @@ impl Pipelines {
         Ok(options)
     }
 
-    /// Shows a replicated stream as a pipeline. Its stages don't run.
+    /// Serves a replicated stream as a pipeline. Its stages don't run.
     pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
@@ -355,7 +355,7 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Drops every handle of a replicated stream. Clients are asked to come again.
+    /// Drops every handle of a replicated stream. Clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         self.fail(name, vec![Problem::new("another server takes over the pipeline").help("try again")]);

@@ -9,8 +9,8 @@ use disruptor_cluster::{Access, hide_login, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Declares the keys of `server.cluster` once for three types. Programs build a [`ClusterSettings`] by naming
-/// its fields, so it can't get more; and serde's `flatten` would lose the places of mistakes.
+/// Declares the keys of `server.cluster` once for three types. Programs build a [`ClusterSettings`] with a
+/// struct literal, so it can't gain fields; and serde's `flatten` would lose the locations of errors.
 macro_rules! keys {
     (
         settings { $($(#[$setting_meta:meta])* $setting:ident: $setting_type:ty,)* }
@@ -51,7 +51,7 @@ macro_rules! keys {
         }
 
         impl ClusterOptions {
-            /// Takes from `other` what these options don't say.
+            /// Fills unset options from `other`.
             pub(crate) fn or(self, other: Self) -> Self {
                 Self { $($option: self.$option.or(other.$option),)* }
             }
@@ -63,7 +63,7 @@ keys! {
     settings {
         /// The cluster's name. Several clusters can use the same NATS servers. The default is `disruptor`.
         name: Option<String>,
-        /// This server's name in the cluster. The default is that of the machine.
+        /// This server's name in the cluster. The default is the host name.
         node: Option<String>,
         /// The address and port for gossip. The default is `127.0.0.1:7946`.
         #[schemars(with = "Option<String>")]
@@ -71,41 +71,41 @@ keys! {
         /// The address at which other servers reach this one for gossip, if that isn't `bind`.
         #[schemars(with = "Option<String>")]
         advertise: Option<SocketAddr>,
-        /// Other servers of the cluster, as `host:port` of their gossip. One that runs is enough.
+        /// The gossip addresses (`host:port`) of other servers in the cluster. One running server is enough.
         seeds: Vec<String>,
-        /// The secrets that encrypt gossip, at least 16 bytes each. The first encrypts, and all are
-        /// understood, so that a secret can be changed without a stop. Gossip beyond this machine needs one.
+        /// The secrets that encrypt gossip, at least 16 bytes each. The first is used to encrypt and all are
+        /// tried to decrypt, so that a secret can be rotated without downtime. Required for gossip beyond
+        /// this machine.
         secrets: Vec<Secret>,
-        /// How often this server checks that another one lives. The default is 1 s.
+        /// How often this server probes another server for liveness. The default is 1 s.
         probe_interval: Option<TimeSpan>,
-        /// How often it sends news to others. The default is 200 ms.
+        /// How often this server gossips updates to others. The default is 200 ms.
         gossip_interval: Option<TimeSpan>,
-        /// How long a server that missed a check has time to object before it counts as down. The default
-        /// is 5 s.
+        /// How long a server that missed a probe has to refute the suspicion before it is declared down. The
+        /// default is 5 s.
         suspicion: Option<TimeSpan>,
-        /// The addresses of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. An
-        /// address can have a login: `nats://user:password@host` or `nats://token@host`.
+        /// The URLs of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. A URL can include
+        /// credentials: `nats://user:password@host` or `nats://token@host`.
         nats: Vec<String>,
-        /// The address at which clients and other servers reach this one. The default is made of
+        /// The URL at which clients and other servers reach this one. The default is derived from
         /// `server.bind`.
         url: Option<String>,
-        /// The time without a sign of a pipeline's leader after which another server takes over. The default
-        /// is 1.5 s.
+        /// How long a pipeline's leader may be silent before another server takes over. The default is 1.5 s.
         lease: Option<TimeSpan>,
         /// The number of NATS servers that keep each stream. The default is 3 in a cluster, and otherwise
         /// 1.
         replicas: Option<usize>,
-        /// The size that JetStream keeps of each stream. The default is 1 GiB.
+        /// How much of each stream JetStream retains. The default is 1 GiB.
         keep: Option<ByteSize>,
     }
     options {
         /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default
         /// is false.
         redirect: Option<bool>,
-        /// Whether this server gives and takes the lead of pipelines, so that all servers lead about as many.
-        /// The default is true.
+        /// Whether this server takes part in balancing, so that all servers lead about the same number of
+        /// pipelines. The default is true.
         balance: Option<bool>,
-        /// The authorities that sign the certificates of the other servers, in PEM format.
+        /// The CA certificates for verifying the other servers, in PEM format.
         ca_file: Option<PathBuf>,
         /// A file with the token for NATS.
         nats_token_file: Option<PathBuf>,
@@ -113,8 +113,8 @@ keys! {
         nats_credentials_file: Option<PathBuf>,
         /// A file with the seed of a NATS user's nkey (`SU…`).
         nats_nkey_file: Option<PathBuf>,
-        /// The authorities that sign the certificates of the NATS servers, in PEM format. The default is
-        /// those of the system.
+        /// The CA certificates for verifying the NATS servers, in PEM format. The default is the OS trust
+        /// store.
         nats_ca_file: Option<PathBuf>,
         /// This server's certificate for NATS servers that verify their clients, in PEM format.
         nats_certificate_file: Option<PathBuf>,
@@ -123,7 +123,7 @@ keys! {
     }
 }
 
-/// Hides the logins in the addresses of NATS.
+/// Masks the credentials in NATS URLs.
 impl fmt::Debug for ClusterSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ClusterSettings {}", self.to_shown())
@@ -144,7 +144,7 @@ impl ClusterOptions {
 }
 
 impl ClusterSettings {
-    /// Takes from `other` what these settings don't say.
+    /// Fills unset settings from `other`.
     #[must_use]
     pub(crate) fn or(self, other: Self) -> Self {
         let all = |own: Vec<String>, other| if own.is_empty() { other } else { own };
