@@ -19,7 +19,7 @@ use crate::{
 /// Where the dead letters are, in the directory of their stream.
 const DIRECTORY: &str = "dead";
 
-/// The most that a dead letter has beside its event.
+/// The maximum size of a dead letter, not counting its event.
 const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
 
 /// The length to which a reason is cut.
@@ -54,7 +54,7 @@ impl DeadLetter<'_> {
     /// # Errors
     /// As [`Publisher::publish`].
     pub fn send_again(&self, message: Message<'_>, to: &mut Publisher) -> Result<Receipt, PublishError> {
-        // Not the letter's number, which another copy of the stream gives to another letter.
+        // The id doesn't use the dead letter's number, which differs between replicas.
         let id = format!("dead/{}/event-{}", self.consumer, self.event.sequence);
         to.publish(message.id(&id))
     }
@@ -81,8 +81,8 @@ impl Consumer {
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;
-        // Not inside the guard: on a full disk this waits, and closing the stream would wait with it. The
-        // dead letters have a lock of their own.
+        // The dead letter is written outside the guard: on a full disk the write blocks, and would block
+        // closing the stream too. The dead letters have their own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
@@ -107,12 +107,14 @@ impl DeadLetters {
         Ok(Self { stream })
     }
 
-    /// Does the same, unless no consumer has ever given up: opening them takes threads.
+    /// Like `of`, but returns `None` if no consumer has ever given up, because opening the dead letters
+    /// starts threads.
     pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
         core.directory.join(DIRECTORY).is_dir().then(|| Self::of(core)).transpose()
     }
 
-    /// Adds an event durably. The same failure isn't added twice, as it may be after a crash.
+    /// Adds an event durably. A failure that is reported again, as can happen after a crash, isn't added
+    /// twice.
     pub(crate) fn add(
         &self,
         consumer: &str,
@@ -132,7 +134,8 @@ impl DeadLetters {
         self.publish(Message::new(&payload).id(&id)).map(drop)
     }
 
-    /// Adds a letter as another replica has stored it, unless it is here. Returns its number here.
+    /// Adds a dead letter in another replica's stored format, unless it is already present. Returns its local
+    /// number.
     pub(crate) fn add_stored(&self, stored: &[u8]) -> Result<Sequence, Error> {
         let damaged = || Error::Damaged {
             path: self.stream.directory().to_owned(),

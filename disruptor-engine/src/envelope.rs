@@ -1,4 +1,4 @@
-//! The stored form of an event: its envelope, then the user's bytes.
+//! The stored format of an event: its envelope, then the user's bytes.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -8,8 +8,8 @@
 //! | … | the fields, in this order. A text has a length (2 bytes) and UTF-8, `version` 4 bytes, `due` 8 |
 //! | rest | the payload |
 //!
-//! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. Beside an id, 16 values
-//! of `version` are no version, but a [`Mark`].
+//! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. In an event with an id, 16
+//! reserved values of `version` encode a [`Mark`] instead of a version.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +22,7 @@ use crate::idempotency::{IdempotencyKey, Mark};
 
 const VERSION: u8 = 1;
 
-/// The length of the longest text in an envelope, in bytes.
+/// The maximum length of a string in an envelope, in bytes.
 const LONGEST_TEXT: usize = u16::MAX as usize;
 
 const KEY: u8 = 1;
@@ -86,7 +86,8 @@ impl<'a> Message<'a> {
         Self { version: Some(version), ..self }
     }
 
-    /// Sets what the event belongs to, such as a request. All events that follow from it have the same value.
+    /// Sets the correlation id, such as the id of a request. All events that result from that request share
+    /// it.
     pub fn correlation(self, correlation: &'a str) -> Self {
         Self { correlation: Some(correlation), ..self }
     }
@@ -101,13 +102,13 @@ impl<'a> Message<'a> {
         Self { time: Some(time), ..self }
     }
 
-    /// Says that the payload is one JSON value in UTF-8, without line breaks. Readers can then copy it into
-    /// JSON without parsing it. The stream doesn't check this.
+    /// Declares that the payload is one JSON value in UTF-8, without line breaks. Readers can then copy it
+    /// into JSON without parsing it. The stream doesn't check this.
     pub fn json(self) -> Self {
         Self { is_json: true, ..self }
     }
 
-    /// Returns a hash of what the publisher has said, without the id and the time. It is never stored.
+    /// Returns a hash of the publisher's fields and payload, without the id and the time. It is never stored.
     pub(crate) fn digest(&self) -> u64 {
         let texts = [self.key, self.kind, self.correlation, self.causation];
         (1..).zip(texts).fold(XxHash64::oneshot(0, self.payload), |digest, (field, text)| {
@@ -123,7 +124,7 @@ impl<'a> Message<'a> {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
 
-    /// Appends the envelope and the payload. `now` is the time of an event that has none, as a stored number.
+    /// Appends the envelope and the payload. `now` is the default timestamp, in the stored format.
     #[inline]
     pub(crate) fn encode(&self, now: u64, into: &mut Vec<u8>) -> Result<(), PublishError> {
         let time = self.time.map_or(now, nanos);
@@ -207,8 +208,8 @@ pub struct Event<'a> {
 const PLAIN: usize = 10;
 
 impl<'a> Event<'a> {
-    /// Reads an event from the bytes that the journal has, for tools. Returns `None` if it is damaged or has
-    /// an unknown version.
+    /// Decodes an event from its bytes in the journal, for tools. Returns `None` if it is damaged or has an
+    /// unknown version.
     #[inline]
     #[must_use]
     pub fn decode(sequence: Sequence, stored: &'a [u8]) -> Option<Self> {
@@ -240,7 +241,7 @@ impl<'a> Event<'a> {
         self.stored[1] & !JSON != 0
     }
 
-    /// Returns the time at which the event happened. Without a time of its own, that is its publication.
+    /// Returns the time at which the event happened. The default is the time at which it was published.
     #[must_use]
     pub fn time(&self) -> SystemTime {
         self.message().time.unwrap_or(UNIX_EPOCH)
@@ -276,7 +277,7 @@ impl<'a> Event<'a> {
         self.message().version
     }
 
-    /// Returns what the event belongs to, such as a request.
+    /// Returns the correlation id, such as the id of a request.
     #[must_use]
     pub fn correlation(&self) -> Option<&'a str> {
         self.message().correlation
@@ -312,7 +313,8 @@ impl<'a> Event<'a> {
         IdempotencyKey::of_stored(message.id?, message.mark()?)
     }
 
-    /// Returns the event with another payload. If the event [is JSON](Self::is_json), that must be, too.
+    /// Returns the event with another payload. If the event [is JSON](Self::is_json), the new payload must be
+    /// JSON too.
     #[must_use]
     pub fn with_payload<'b>(&self, payload: &'b [u8]) -> Event<'b>
     where

@@ -19,7 +19,7 @@ pub enum Error {
         action: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The OS error.
         error: io::Error,
     },
     /// A file has changed since it was written.
@@ -30,15 +30,15 @@ pub enum Error {
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// The order of the consumers has mistakes.
+    /// The order of the consumers is invalid.
     #[error("the order of consumers `{order}` is wrong\n{problems}")]
     Order {
         /// The order that was given.
         order: String,
-        /// Each mistake with its remedy.
+        /// Each error with a hint.
         problems: String,
     },
-    /// The name can't be a directory on every system.
+    /// The name isn't a portable directory name.
     #[error("`{name}` can't be a consumer's name: use 1 to 100 ASCII letters, digits, `-` and `_`")]
     Name {
         /// The name.
@@ -59,7 +59,7 @@ pub enum Error {
     /// The stream is closed, and another one may use its directory.
     #[error("the stream is closed, and its directory may have another owner: open it again to write")]
     Fenced,
-    /// The agents of an engine don't fit together.
+    /// The options of an engine's agents are invalid or inconsistent.
     #[error("agent `{agent}` can't start: {problem}")]
     Agent {
         /// The agent's name.
@@ -70,21 +70,21 @@ pub enum Error {
     /// The ring of an engine can't be created.
     #[error("the engine can't start: {problems}")]
     Engine {
-        /// Each mistake with its remedy.
+        /// Each error with a hint.
         problems: String,
     },
     /// The engine's configuration doesn't fit the program or the machine.
     #[cfg(feature = "config")]
     #[error("{0}")]
     Config(#[from] crate::config::ConfigError),
-    /// A flame graph can't be made.
+    /// A flame graph can't be recorded.
     #[cfg(feature = "profile")]
     #[error("cannot record a profile: {reason}; wait until another one has ended")]
     Profile {
         /// What went wrong.
         reason: String,
     },
-    /// The system can't start another thread.
+    /// The OS can't start another thread.
     #[error("cannot start the stream's threads: {0}")]
     Thread(io::Error),
 }
@@ -99,13 +99,13 @@ impl Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The journal can't be written at the moment. The stream opens it again by itself, so publish later.
+    /// The journal can't be written at the moment. The stream reopens it automatically, so retry later.
     #[error("the stream's journal can't be written now, so publish later: {reason}")]
     Unavailable {
         /// The journal's error.
         reason: String,
     },
-    /// The stream is a copy of another one.
+    /// The stream is a standby replica.
     #[error("this stream is a standby: publish to the one that leads")]
     Standby,
     /// The stream was closed.
@@ -116,7 +116,7 @@ pub enum PublishError {
     TooLarge {
         /// The size of the event with its envelope.
         bytes: usize,
-        /// The largest size that is allowed.
+        /// The maximum size.
         most: usize,
     },
     /// The ring is full, because the disk is slower than the publishers.
@@ -133,17 +133,18 @@ pub enum PublishError {
         "an engine in memory has no ids, timers or other fields of an envelope: use `EngineBuilder::durable`"
     )]
     InMemory,
-    /// A text of the envelope is too long.
+    /// A string in the envelope is too long.
     #[error("the message's {field} has {bytes} bytes: shorten it to at most {most}")]
     Field {
         /// The name of the field.
         field: &'static str,
-        /// The length of the text.
+        /// The length of the string.
         bytes: usize,
-        /// The longest text that is allowed.
+        /// The maximum length.
         most: usize,
     },
-    /// The [idempotency key](crate::IdempotencyKey) was used for other events, or for more or fewer.
+    /// The [idempotency key](crate::IdempotencyKey) was used for different events, or for a different number
+    /// of events.
     #[error("the idempotency key was used for other events (see event {sequence}): use a new key")]
     KeyReused {
         /// The stored event at which the requests differ.
@@ -172,12 +173,12 @@ pub enum ControlError {
         /// The names of the engine's agents.
         known: Vec<String>,
     },
-    /// The agent is in memory, and others come after it.
+    /// The agent runs in memory, and has downstream agents.
     #[error("agent `{agent}` can't end before `{later}`, which comes after it: drain `{later}` first")]
     HasLater {
         /// The agent.
         agent: String,
-        /// An agent that comes after it.
+        /// A downstream agent.
         later: String,
     },
     /// The agent was drained, so it would never get the message.
@@ -206,7 +207,7 @@ pub enum CommitError {
     /// The journal failed before the event was on the disk. No consumer gets the event, so publish it again.
     #[error("the journal failed before the event was on the disk: publish it again")]
     Lost,
-    /// The time limit has passed. The event may still be committed.
+    /// The wait timed out. The event may still be committed.
     #[error("the event isn't committed yet, but may still be: wait again")]
     Timeout,
     /// The stream was closed before the event was committed.
@@ -232,7 +233,7 @@ pub enum ConsumeError {
         /// The sequence of the event.
         sequence: Sequence,
     },
-    /// The stream was closed, and its end was [cut off](crate::replica::cut) or written again since.
+    /// The stream was closed, and its tail has since been [truncated](crate::replica::cut) or rewritten.
     #[error("event {sequence} can't be read, because the stream was closed: open it again")]
     Closed {
         /// The sequence of the event.

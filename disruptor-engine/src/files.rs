@@ -95,12 +95,12 @@ pub(crate) fn sync(file: &File, path: &Path) -> Result<(), Error> {
 /// a file at a time.
 ///
 /// # Errors
-/// Returns the system's error. The file then has the old or the new contents.
+/// Returns the OS error. The file then has either the old or the new contents.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     rewrite(path, contents, None).map(drop)
 }
 
-/// Does the same as [`replace`] with these permissions, such as `0o600` for a file with secrets.
+/// Like [`replace`], but sets these permissions, such as `0o600` for a file with secrets.
 ///
 /// # Errors
 /// As [`replace`].
@@ -157,7 +157,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     Ok(Some(bytes))
 }
 
-/// Returns the sequence with which such contents begin, or `None` if there is no such file.
+/// Returns the sequence at the start of a checksummed file's contents, or `None` if there is no such file.
 pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -165,7 +165,7 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     };
     let mut bytes = [0; 8];
     match file.read_exact_at(&mut bytes, 4) {
-        // The damage concerns only whoever reads the contents.
+        // The damage is reported only when the contents are read.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
         read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
     }

@@ -1,12 +1,12 @@
-//! The rules by which an agent or a stage is stuck, behind or failing. An engine's alert hook and the
-//! server's alerts both ask here, so they agree.
+//! The rules that decide whether an agent or a stage is stuck, behind or failing. An engine's alert hook and
+//! the server's alerts share them, so they agree.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::supervise::{AgentState, Status};
 
-/// A backlog is too large if the consumer needs longer than this for it.
+/// A backlog is too large if the consumer needs longer than this to clear it.
 const MAX_BACKLOG_TIME: Duration = Duration::from_secs(10);
 
 /// How long a backlog must have been too large. A shorter one may be a burst.
@@ -47,33 +47,34 @@ impl Default for AlertLimits {
 }
 
 impl AlertLimits {
-    /// Sets how long an agent may stay at one message, be it in one call or in retries.
+    /// Sets how long an agent may stay at one message, whether in one call or across retries.
     pub fn busy_for(self, busy_for: Duration) -> Self {
         Self { busy_for, ..self }
     }
 
-    /// Sets after how long at one message a server's alert is critical. The default is a minute.
+    /// Sets how long an agent may stay at one message before a server's alert becomes critical. The default
+    /// is a minute.
     pub fn critical_after(self, critical_after: Duration) -> Self {
         Self { critical_after, busy_for: self.busy_for.min(critical_after), ..self }
     }
 
-    /// Sets how many messages an agent may be behind. This replaces the default rule, which goes by the time
-    /// that they take.
+    /// Sets how many messages an agent may be behind. This replaces the default rule, which is based on the
+    /// time needed to catch up.
     pub fn lag(self, lag: u64) -> Self {
         Self { lag: Some(lag), ..self }
     }
 
-    /// Sets within which time 99 % of the last seconds' messages must reach an agent.
+    /// Sets the limit on an agent's p99 delivery latency over the last few seconds.
     pub fn latency(self, latency: Duration) -> Self {
         Self { latency, ..self }
     }
 
-    /// Sets how often an agent must fail within a minute to be reported.
+    /// Sets the number of failures within a minute at which an agent is reported.
     pub fn errors(self, errors: usize) -> Self {
         Self { errors, ..self }
     }
 
-    /// Sets how often an agent must be restarted within a minute to be reported.
+    /// Sets the number of restarts within a minute at which an agent is reported.
     pub fn restarts(self, restarts: usize) -> Self {
         Self { restarts, ..self }
     }
@@ -93,7 +94,7 @@ pub enum AlertReason {
     Slow,
     /// It fails too often.
     Errors,
-    /// It doesn't get past a message, although it isn't busy with it: it retries, or waits to.
+    /// It isn't busy, but doesn't get past a message: it is retrying or backing off.
     Stalled,
     /// It has stopped at a message or a snapshot that it can't decode, and needs an operator.
     Halted,
@@ -109,7 +110,7 @@ pub struct Reading {
     pub current: Option<u64>,
     /// The published events that it hasn't handled.
     pub lag: u64,
-    /// Those of them that its upstream has released. Only they are its own fault.
+    /// The part of the lag that its upstream has released. It is responsible only for these events.
     pub waiting: u64,
     /// How long its present call has taken.
     pub busy_for: Option<Duration>,
@@ -125,7 +126,7 @@ pub struct Reading {
     pub is_halted: bool,
 }
 
-/// Takes all its events for waiting, as if it had no upstream.
+/// Counts its whole lag as waiting, as if it had no upstream.
 impl From<&Status> for Reading {
     fn from(status: &Status) -> Self {
         Self {
@@ -204,7 +205,7 @@ impl Tracker {
     /// Adds a reading. Call this every few seconds, or more often.
     pub fn record(&mut self, reading: Reading, now: Instant) {
         let before = self.last.reading;
-        // A pause isn't held against the consumer, and counters that fall belong to a new one.
+        // Time spent paused doesn't count, and counters that decrease mean that the consumer is a new one.
         let is_new = reading.errors < before.errors || reading.restarts < before.restarts;
         if reading.is_paused || before.is_paused || is_new {
             *self = Self::new(reading, now);
@@ -213,7 +214,8 @@ impl Tracker {
         if reading.position != before.position {
             (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
         }
-        // Within a long batch or a replay, only the current event moves. In retries it moves too, in vain.
+        // Within a long batch or a replay, only the current event advances. It also moves during retries, but
+        // that isn't progress.
         if reading.current > self.furthest && reading.errors == self.errors_before {
             (self.stalled_since, self.furthest) = (None, reading.current);
         }
@@ -237,7 +239,8 @@ impl Tracker {
         let is_long = |duration: &Duration| *duration >= limits.busy_for;
         let stalled = self.stalled_since.map(|since| time - since);
         let standing = match reading.busy_for.filter(is_long) {
-            // Retries that each hang until a timeout are one stall, and become critical as one.
+            // Consecutive retries that each hang until a timeout count as one stall, which can become
+            // critical.
             Some(busy) => Some((AlertReason::Stuck, busy.max(stalled.unwrap_or_default()))),
             None => stalled.filter(is_long).map(|stalled| (AlertReason::Stalled, stalled)),
         };
@@ -268,7 +271,7 @@ impl Tracker {
         let speed = reached(&reading).saturating_sub(reached(&first.reading)) as f64 / seconds;
         let least = self.samples.range(start..).fold(reading.waiting, |min, it| min.min(it.reading.waiting));
         let growth = (reading.waiting as f64 - first.reading.waiting as f64) / seconds;
-        // A consumer without any speed is stalled, not behind.
+        // A consumer that makes no progress is stalled, not behind.
         let is_behind = speed > 0.0 && least as f64 >= speed * MAX_BACKLOG_TIME.as_secs_f64();
         is_behind.then_some(Trend { speed, growth })
     }

@@ -1,11 +1,12 @@
 //! Idempotency keys: one key for all events of a request.
 //!
-//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …, or `KEY-3`, `KEY-3/1`, … in part 3. Another key can
-//! spell the same text, so each event also has a [`Mark`], which says how to read its id and what follows it.
+//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …, or `KEY-3`, `KEY-3/1`, … in part 3. Another key could
+//! produce the same string, so each event also has a [`Mark`], which says how to parse its id and what
+//! follows it.
 
 use std::fmt::Write;
 
-/// Makes a request of any number of events safe to repeat: see
+/// Makes a request of any number of events safe to retry: see
 /// [`Publisher::try_publish_once`](crate::Publisher::try_publish_once).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
@@ -17,8 +18,8 @@ pub struct IdempotencyKey<'a> {
     pub(crate) next: Next,
 }
 
-/// What follows an event under the same [`IdempotencyKey`]. It tells a longer request from the retry of one
-/// that was stored in part.
+/// What follows an event under the same [`IdempotencyKey`]. It distinguishes a longer request from the retry
+/// of a partially stored one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
@@ -32,7 +33,7 @@ pub enum Next {
     End = 3,
 }
 
-/// The place of an event under its key: its part, and its index in that part.
+/// The position of an event under its key: its part, and its index in that part.
 pub(crate) type Position = (u32, u32);
 
 impl<'a> IdempotencyKey<'a> {
@@ -41,7 +42,7 @@ impl<'a> IdempotencyKey<'a> {
         Self { key, part: None, first: 0, next: Next::End }
     }
 
-    /// Says that the request is one of several that share the key. They count from 0.
+    /// Marks the request as one of several that share the key. Parts are numbered from 0.
     pub fn part(self, number: u32) -> Self {
         Self { part: Some(number), ..self }
     }

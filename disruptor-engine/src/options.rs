@@ -58,12 +58,12 @@ impl Options {
         Self { ring: slots, ..self }
     }
 
-    /// Sets the largest size of an event with its envelope, in bytes. It must fit into a segment.
+    /// Sets the maximum size of an event with its envelope, in bytes. It must fit into a segment.
     pub fn max_event(self, bytes: usize) -> Self {
         Self { max_event: bytes, ..self }
     }
 
-    /// Lowers the largest size of an event to this number of bytes, if it is larger.
+    /// Caps the maximum size of an event at this number of bytes.
     pub fn max_event_at_most(self, bytes: usize) -> Self {
         Self { max_event: self.max_event.min(bytes), ..self }
     }
@@ -80,13 +80,13 @@ impl Options {
         Self { id_window: events.into(), ..self }
     }
 
-    /// Sets the largest size of a file: a multiple of 4,096 bytes, up to 1 GiB.
+    /// Sets the maximum size of a segment file: a multiple of 4,096 bytes, up to 1 GiB.
     pub fn segment_size(self, bytes: u64) -> Self {
         Self { segment_size: bytes, ..self }
     }
 
-    /// Sets the sequence of a new stream's first event. The default is 0. A copy of a stream begins with the
-    /// first event that this still has.
+    /// Sets the sequence of a new stream's first event. The default is 0. A replica starts at the first event
+    /// that its leader still has.
     pub fn first_sequence(self, sequence: Sequence) -> Self {
         Self { first_sequence: sequence, ..self }
     }
@@ -97,8 +97,8 @@ impl Options {
         Self { retention, ..self }
     }
 
-    /// Sets how many bytes are kept for slow consumers at most. A consumer that falls further behind gets
-    /// [`Gone`](crate::ConsumeError::Gone).
+    /// Sets the maximum number of bytes retained for slow consumers. A consumer that falls further behind
+    /// gets [`Gone`](crate::ConsumeError::Gone).
     pub fn keep_at_most(self, bytes: u64) -> Self {
         Self { keep_at_most: bytes, ..self }
     }
@@ -109,15 +109,15 @@ impl Options {
         Self { order: Some(chains.into()), ..self }
     }
 
-    /// Says that an event is only committed once this named consumer has handled it, too. That must be a
-    /// [`Source`](crate::replica::Source), which reads events as soon as they are on the disk. All others see
-    /// an event when it is committed.
+    /// Commits an event only once this named consumer has handled it, too. The consumer must be a
+    /// [`Source`](crate::replica::Source), which reads events as soon as they are on disk. All other
+    /// consumers see an event when it is committed.
     pub fn commit_after(self, consumer: impl Into<String>) -> Self {
         Self { commit_after: Some(consumer.into()), ..self }
     }
 
-    /// Opens the stream as a copy of another one. Only a [`Replica`](crate::replica::Replica) can write to
-    /// it, and timers wait, until [`Stream::lead`](crate::Stream::lead) is called.
+    /// Opens the stream as a standby. Until [`Stream::lead`](crate::Stream::lead) is called, only a
+    /// [`Replica`](crate::replica::Replica) can write to it, and timers don't fire.
     pub fn standby(self) -> Self {
         Self { is_standby: true, ..self }
     }

@@ -47,7 +47,7 @@ impl Reader {
         Ok(Self { follow, stored: Vec::new() })
     }
 
-    /// Waits for the next event, for at most `limit`. Returns `None` if none has come.
+    /// Waits up to `limit` for the next event. Returns `None` on a timeout.
     ///
     /// # Errors
     /// Returns a [`ConsumeError`] if the event can't be read.

@@ -1,7 +1,7 @@
 //! Waits in an async task for room in a full ring.
 //!
-//! Most wait strategies wake no producer, and lanes wake nobody, so the task tries again on a timer. That
-//! needs nothing from the executor, and costs nothing while there is room.
+//! Most wait strategies don't wake producers, and lanes never do, so the task retries on a timer. That needs
+//! no support from the executor, and costs nothing while there is room.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use disruptor_runtime::wait::{Blocking, BusySpin, LiteBlocking, PhasedBackoff, S
 )]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum WaitStrategy {
-    /// Sleeps until the kernel wakes it. Uses no processor time while idle.
+    /// Sleeps until the kernel wakes it. Uses no CPU time while idle.
     #[default]
     Blocking,
     /// As `blocking`, but the sleeping thread pays for the wake-up instead of the publishers.

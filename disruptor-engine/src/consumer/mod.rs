@@ -77,7 +77,7 @@ pub struct Consumer {
     /// The journal's files, while the next event is no longer in memory.
     follow: Option<Follow>,
     is_live: bool,
-    /// Whether the consumer may take each event of a batch without a look at positions: it has none of its
+    /// Whether the consumer may take each event of a batch without checking positions: it has none of its
     /// own, waits for no other consumer, and all events of a batch are committed.
     takes_batches: bool,
     pub(crate) named: Option<Arc<Named>>,
@@ -99,8 +99,8 @@ impl Stream {
         Consumer::new(Arc::clone(self.core()), start)
     }
 
-    /// Creates a consumer that gets each event after the named consumer `stage` has handled it, and never if
-    /// `stage` has rejected it, given up on it or not got it. Nobody waits for this consumer.
+    /// Creates a consumer that gets each event after the named consumer `stage` has handled it. It skips the
+    /// events that `stage` rejected, gave up on or never received. Nothing waits for this consumer.
     ///
     /// # Errors
     /// Returns [`Error::Unknown`] if the stream has no consumer with this name.
@@ -164,14 +164,14 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Handles several events at a time: only [`done`](Self::done) says that events are handled, and only
-    /// [`store`](Self::store) stores the position. Otherwise, asking for the next event does both. Events on
-    /// which this consumer has given up don't come again.
+    /// Switches to manual confirmation, for handling events in batches: only [`done`](Self::done) marks
+    /// events as handled, and only [`store`](Self::store) stores the position. By default, asking for the
+    /// next event does both. Events on which this consumer has given up aren't redelivered.
     pub fn confirm_by_hand(&mut self) {
         self.is_by_hand = true;
     }
 
-    /// Returns a handle that ends the waiting of this consumer from another thread.
+    /// Returns a handle with which another thread can interrupt this consumer's wait.
     #[must_use]
     pub fn stopper(&self) -> Stopper {
         Stopper::new(Arc::clone(&self.core), Arc::clone(&self.stops))
@@ -194,8 +194,8 @@ impl Consumer {
         self.take(|consumer| consumer.wait(None))
     }
 
-    /// Waits for the next event, for at most `limit`. Returns `None` if no event has come, or if there will
-    /// be none.
+    /// Waits up to `limit` for the next event. Returns `None` on a timeout, or if there will be no more
+    /// events.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -204,7 +204,7 @@ impl Consumer {
         self.take(|consumer| consumer.wait(Some(deadline)))
     }
 
-    /// Returns the next event if it is there already. Never waits for one.
+    /// Returns the next event if one is available, without waiting.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -228,7 +228,7 @@ impl Consumer {
     }
 
     /// Waits in an async task until [`try_next`](Self::try_next) has something to read, which may be an event
-    /// that this consumer doesn't get. Returns false if nothing more will come.
+    /// that is withheld from this consumer. Returns false if no more events will arrive.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -254,7 +254,7 @@ impl Consumer {
         self.current().map(Some)
     }
 
-    /// Does the same if the next batch must be found, or a position updated.
+    /// The slow path of `take`, for when the next batch must be found or a position updated.
     fn take_slowly(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<bool, ConsumeError> {
         loop {
             self.begin()?;
@@ -268,7 +268,7 @@ impl Consumer {
         }
     }
 
-    /// Continues with another event.
+    /// Moves the consumer to another event.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the position of a named consumer can't be stored.
@@ -279,7 +279,7 @@ impl Consumer {
         self.begin()?;
         if let Some(named) = &self.named {
             named.move_to(self.next);
-            // Later consumers may wait for what this one has now skipped.
+            // Downstream consumers may be waiting for the events that this one has just skipped.
             self.core.signal.wake();
             if !self.is_by_hand {
                 named.store()?;
@@ -299,7 +299,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Does what [`done`](Self::done) does, unless the user calls that.
+    /// Calls [`done`](Self::done), unless the user confirms manually.
     fn confirm(&mut self) -> Result<(), Error> {
         if self.is_by_hand { Ok(()) } else { self.done() }
     }
@@ -362,7 +362,8 @@ impl Consumer {
         (self.named.as_ref().expect(NEEDS_NAME), sequence, self.batch.get(sequence).expect(NEEDS_EVENT))
     }
 
-    /// Stops the journal, and so the publishers, whenever this consumer is more than `events` behind.
+    /// Applies backpressure: blocks the journal, and so the publishers, whenever this consumer is more than
+    /// `events` behind.
     ///
     /// # Panics
     /// If the consumer has no name.
@@ -397,7 +398,7 @@ impl Consumer {
         Ok(Some(state))
     }
 
-    /// Returns the sequence below which this consumer may read: events there are committed, and earlier
+    /// Returns the sequence below which this consumer may read: events there are committed, and upstream
     /// consumers have handled them.
     pub(crate) fn limit(&self) -> Sequence {
         let committed = self.readable();
@@ -419,8 +420,8 @@ impl Consumer {
         }
     }
 
-    /// Whether the event `next` can be read. Returns `None` while it may still come, and `false` if it never
-    /// will.
+    /// Whether the event `next` can be read. Returns `None` while it may still arrive, and `false` if it
+    /// never will.
     fn is_available(&self, next: Sequence) -> Option<bool> {
         let ended = if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() };
         if self.limit() > next {
@@ -457,8 +458,8 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // Once this stream is closed, another handle may change the files. If they are damaged, opening them
-        // again says so.
+        // Once this stream is closed, another handle may change the files. Real damage is reported when they
+        // are reopened.
         if !self.core.signal.has_ended() {
             read?;
         }
@@ -480,7 +481,7 @@ impl Consumer {
             });
         self.next += 1;
         if is_passed && self.is_by_hand && self.has_handled(self.next - 1) {
-            // Otherwise, nobody would say that this event is handled.
+            // Nothing else would mark this event as handled.
             self.done()?;
         }
         Ok(!is_passed)
@@ -538,8 +539,8 @@ impl Drop for Consumer {
         }
         if let Some(named) = &self.named {
             if !self.is_by_hand {
-                // The last event may not have been handled, so it comes again. If the position can't be
-                // stored, more events do.
+                // The last event may not have been handled, so it is redelivered. If the position can't be
+                // stored, earlier events are redelivered too.
                 let _ = named.store();
             }
             named.max_lag.store(Sequence::MAX, Ordering::Relaxed);

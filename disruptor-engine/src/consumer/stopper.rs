@@ -1,4 +1,4 @@
-//! A handle that ends the waiting of a consumer.
+//! A handle that interrupts a consumer's wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::stream::StreamCore;
 
-/// Ends the waiting of a [`Consumer`](crate::Consumer) from another thread. Its `next` then returns events
-/// that are there, and otherwise `None`.
+/// Interrupts the wait of a [`Consumer`](crate::Consumer) from another thread. Its `next` then returns the
+/// events that are available, and otherwise `None`.
 #[derive(Clone, Debug)]
 pub struct Stopper {
     core: Arc<StreamCore>,
@@ -22,13 +22,13 @@ impl Stopper {
     // All orderings here are Relaxed: the flag guards no other data, and `wake` orders it before the next
     // check.
 
-    /// Ends the waiting of the consumer, now and later.
+    /// Interrupts the consumer's current and future waits.
     pub fn stop(&self) {
         self.stops.store(true, Ordering::Relaxed);
         self.core.signal.wake();
     }
 
-    /// Takes [`stop`](Self::stop) back.
+    /// Undoes [`stop`](Self::stop).
     pub fn resume(&self) {
         self.stops.store(false, Ordering::Relaxed);
     }
@@ -39,7 +39,7 @@ impl Stopper {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Sleeps for this time, or until [`stop`](Self::stop) is called. Returns whether it was.
+    /// Sleeps for this time, or until [`stop`](Self::stop) is called. Returns whether it was stopped.
     pub fn sleep(&self, time: Duration) -> bool {
         let check = || self.is_stopped().then_some(());
         self.core.signal.wait(Some(Instant::now() + time), check).is_some()

@@ -1,4 +1,4 @@
-//! What the supervisor needs of its consumer: it decides itself when the position moves.
+//! The consumer operations for a supervisor, which decides for itself when the position moves.
 
 use disruptor_runtime::Sequence;
 
@@ -11,7 +11,7 @@ use crate::registry::{Named, Outcome};
 /// What is already known about an event that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Nothing speaks against handling it.
+    /// It should be handled.
     Event,
     /// It is a timer, or an upstream consumer has withheld it.
     Withheld,
@@ -41,7 +41,7 @@ impl Consumer {
         }))
     }
 
-    /// Makes an event that was read before the last one again, so that it can be rejected or given up on.
+    /// Makes an earlier event the current one again, so that it can be rejected or dead-lettered.
     pub(crate) fn revisit(&mut self, sequence: Sequence) -> Result<(), ConsumeError> {
         self.next = sequence;
         self.load()?;
@@ -52,7 +52,7 @@ impl Consumer {
     /// Whether the stream is closed and this consumer has read all of it.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        // The first call must come first, or the second could miss the last events.
+        // Check the end before the limit, or the limit could miss the last events.
         self.core.signal.has_ended() && self.limit() <= self.next
     }
 }

@@ -57,7 +57,7 @@ impl Fence {
         self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
     }
 
-    /// Refuses all writes once the stream is closed, even if nobody takes over.
+    /// Rejects all writes once the stream is closed, even if no other owner takes over.
     pub(crate) fn revoke(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
     }

@@ -51,7 +51,7 @@ pub(crate) struct Named {
     fence: Arc<Fence>,
     /// Held while a supervisor moves the position, so that both are read together.
     counts: Mutex<Counts>,
-    /// Every event below is handled. The value is -1 until the consumer starts.
+    /// Every event below this sequence is handled. The value is -1 until the consumer starts.
     position: AtomicI64,
     /// The position that a restart continues from. The value is -1 until the consumer starts.
     stored_position: AtomicI64,
@@ -64,7 +64,7 @@ pub(crate) struct Named {
     pub(crate) is_reading: AtomicBool,
     stored: Mutex<Record>,
     pub(crate) exceptions: Mutex<Exceptions>,
-    /// The consumers directly before it.
+    /// The consumers directly upstream.
     pub(crate) before: Vec<Arc<Named>>,
     /// The number of events that it may be behind before the journal waits for it.
     pub(crate) max_lag: AtomicI64,
@@ -143,7 +143,7 @@ impl Named {
         Some((records, end))
     }
 
-    /// Takes what [`export`](Self::export) has returned on the leader.
+    /// Applies what [`export`](Self::export) returned on the leader.
     pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
         match self.fence.guard(|| lock(&self.exceptions).replace(from, records))? {
             Some(counts) => self.advance(position, counts),
@@ -223,7 +223,7 @@ impl Named {
         Some(stored.min(self.snapshot.load(Ordering::Relaxed)))
     }
 
-    /// Returns the earlier consumer, direct or not, that keeps this event from it.
+    /// Returns the directly or indirectly upstream consumer that withholds this event.
     pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
         self.before.iter().find_map(|before| {
             let exceptions = lock(&before.exceptions);
@@ -240,8 +240,8 @@ impl Named {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Takes back everything from this sequence on, because those events were cut off. A saved state that
-    /// includes one of them is removed, and the consumer begins again.
+    /// Rolls back everything from this sequence on, because those events were truncated. A saved state that
+    /// includes one of them is removed, and the consumer starts over.
     pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
         lock(&self.exceptions).forget_from(to)?;
         if self.snapshot().is_some_and(|next| next > to) {
@@ -285,7 +285,7 @@ impl Consumers {
         files::create_directories(&directory)?;
         let fence = Arc::new(Fence::take_over(stream));
         let mut by_name = ByName::new();
-        // The order lists each consumer after those before it.
+        // The order lists each consumer after its upstream consumers.
         for (name, before) in order.map_or(Ok(Vec::new()), order::read)? {
             check_name(&name)?;
             let before = before.iter().map(|before| Arc::clone(&by_name[before])).collect();
@@ -387,7 +387,7 @@ impl Consumers {
     }
 }
 
-/// A consumer's name is also the name of its directory, so it must be valid on every system.
+/// A consumer's name is also the name of its directory, so it must be valid on every OS.
 fn check_name(name: &str) -> Result<(), Error> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if (1..=100).contains(&name.len()) && name.bytes().all(is_plain) {

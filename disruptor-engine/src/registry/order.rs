@@ -4,7 +4,7 @@ use disruptor_topology::{Finding, check, parse};
 
 use crate::Error;
 
-/// Returns each consumer with those directly before it.
+/// Returns each consumer with the consumers directly upstream.
 pub(super) fn read(order: &str) -> Result<Vec<(String, Vec<String>)>, Error> {
     let wrong = |findings: Vec<Finding>| {
         let line = |finding: &Finding| format!("{}\nhelp: {}", finding.text, finding.help);

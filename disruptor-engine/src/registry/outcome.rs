@@ -22,14 +22,14 @@ use crate::{Error, files};
 pub enum Outcome {
     /// The consumer has handled it.
     Handled,
-    /// The consumer has rejected it, for this reason. Later consumers don't get it.
+    /// The consumer has rejected it, for this reason. Downstream consumers don't get it.
     Rejected(String),
     /// The consumer gave up on it, for this reason. The event is now among the [dead
     /// letters](crate::Stream::dead_letters).
     Dead(String),
-    /// The consumer doesn't get it, because an earlier consumer rejected it or gave up on it.
+    /// The consumer doesn't get it, because an upstream consumer rejected it or gave up on it.
     Withheld {
-        /// The name of the earlier consumer.
+        /// The name of the upstream consumer.
         by: String,
     },
 }
@@ -47,11 +47,11 @@ pub(crate) struct Exceptions {
     end: u64,
     /// Whether something was written since the last sync.
     is_dirty: bool,
-    /// The number of exceptions from which it is worth while to forget those of removed events.
+    /// The number of exceptions at which those of removed events are pruned.
     clean_from: usize,
 }
 
-/// The smallest such number.
+/// The minimum threshold for pruning.
 const CLEAN_FROM: usize = 10_000;
 
 impl Exceptions {
@@ -111,8 +111,8 @@ impl Exceptions {
         Ok(())
     }
 
-    /// Returns the stored exceptions of events from `from` to before `to`, up to about `most` bytes, and the
-    /// sequence up to which these are all.
+    /// Returns the stored exceptions of the events in `from..to`, up to about `most` bytes, and the sequence
+    /// up to which the result is complete.
     pub(super) fn records(&self, from: Sequence, to: Sequence, most: usize) -> (Vec<u8>, Sequence) {
         let mut records = Vec::new();
         for (sequence, outcome) in self.known.range(from..to.max(from)) {

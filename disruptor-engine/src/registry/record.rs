@@ -5,8 +5,8 @@
 //!
 //! Each record is followed by the [`Counts`] for its number, which older versions neither read nor write.
 //!
-//! Behind the older record may stand a third one, with the counter of the newer. It has a later number that
-//! wasn't synced, and survives the end of the process but perhaps not a power failure.
+//! The older record may be followed by a third one, which has the newer record's counter. It holds a later
+//! number that wasn't synced, so it survives a process crash but perhaps not a power failure.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,7 @@ const BLOCK: u64 = 4096;
 
 const RECORD_BYTES: u64 = 24;
 
-/// Where the record that isn't synced stands in its block.
+/// The offset of the unsynced record in its block.
 const UNSYNCED_OFFSET_BYTES: u64 = 512;
 
 /// A stored sequence.

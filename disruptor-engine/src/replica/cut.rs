@@ -1,4 +1,4 @@
-//! Cuts off the end of a stream.
+//! Truncates the tail of a stream.
 
 use std::path::Path;
 
@@ -11,8 +11,8 @@ use crate::stream::open_journal;
 use crate::stream::timer::Timers;
 use crate::{ConsumeError, Error, Options, files};
 
-/// Removes the events from `to` on, because another machine has given their sequences to others. The stream
-/// must be closed. The journal keeps what it removes in files whose names end with `.cut`.
+/// Removes the events from `to` on, because another machine has assigned their sequences to other events. The
+/// stream must be closed. The journal keeps what it removes in files whose names end with `.cut`.
 ///
 /// # Errors
 /// Returns [`ConsumeError::Gone`] if retention has removed that event, and [`ConsumeError::Stream`] if the
@@ -20,7 +20,7 @@ use crate::{ConsumeError, Error, Options, files};
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let path = directory.join("journal");
-    // Positions come first: if this is interrupted, events are handled twice, and none is left out.
+    // Positions are rolled back first: if this is interrupted, events are handled twice rather than skipped.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
     for consumer in Consumers::open(&directory, options.order.as_deref())?.all() {
         consumer.cut(to, first)?;
@@ -28,7 +28,7 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     Timers::open(&directory)?.cut(to)?;
     files::point("cut.positions");
     let plan = Truncation::plan(&path, Some(to))?;
-    // The journal can only be cut between batches, so the rest of one must be written again.
+    // The journal can only be cut between batches, so the surviving part of a split batch must be rewritten.
     let mut kept = Vec::new();
     if plan.end() < to {
         let mut replay = disruptor_journal::Reader::open(&path)?.replay(plan.end())?;

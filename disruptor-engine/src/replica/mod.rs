@@ -1,9 +1,10 @@
-//! Copies of a stream on other machines.
+//! Replicas of a stream on other machines.
 //!
-//! The stream that leads has a [`Source`], which reads stored events as they are. A [`Replica`] writes them
-//! to a stream that was opened as a [standby](crate::Options::standby), with the same sequences. The
-//! [`Progress`] and the [`SavedState`] of named consumers go the same way, so that they continue on the other
-//! machine. How all this travels is up to the user of this module; the crate `disruptor-cluster` does it.
+//! The leader's stream has a [`Source`], which reads events in their stored format. A [`Replica`] writes
+//! them, with the same sequences, to a stream that was opened as a [standby](crate::Options::standby). The
+//! [`Progress`] and the [`SavedState`] of named consumers are replicated too, so that the consumers can
+//! resume on the other machine. The transport is up to the user of this module; the crate `disruptor-cluster`
+//! provides one.
 //!
 //! ```
 //! use disruptor_engine::{Options, Start, Stream};

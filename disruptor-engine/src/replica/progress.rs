@@ -1,24 +1,24 @@
-//! How far named consumers are.
+//! The progress of named consumers.
 
 use disruptor_runtime::Sequence;
 
 use crate::registry::outcome;
 
-/// What a named consumer has done with the events of a part of the stream.
+/// What a named consumer has done with a range of events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The consumer's name.
     pub consumer: String,
-    /// The first event of the part.
+    /// The first event of the range.
     pub from: Sequence,
-    /// The sequence after the last one. The consumer has handled every event below it.
+    /// The end of the range, exclusive. The consumer has handled every event below it.
     pub position: Sequence,
-    /// The events of the part that it rejected or gave up on, as the stream stores them, and its counts.
+    /// The events in the range that it rejected or gave up on, in the stored format, and its counts.
     pub outcomes: Vec<u8>,
 }
 
 impl Progress {
-    /// Returns the same progress in consecutive parts, each with about `most` bytes of outcomes at most.
+    /// Splits the progress into consecutive chunks, each with up to about `most` bytes of outcomes.
     #[must_use]
     pub fn split(self, most: usize) -> Vec<Self> {
         let (mut parts, mut from, mut rest) = (Vec::new(), self.from, &self.outcomes[..]);

@@ -1,4 +1,4 @@
-//! Reads the events of the stream that leads.
+//! Reads the events of the leader's stream.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::{ConsumeError, Error, Stream};
 /// The interval at which the position is stored.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A named consumer that reads stored events with their envelopes, to copy them elsewhere.
+/// A named consumer that reads stored events with their envelopes, to replicate them.
 ///
 /// With [`Options::commit_after`](crate::Options::commit_after), it reads events before they are committed.
 #[derive(Debug)]
@@ -26,14 +26,14 @@ pub struct Source {
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
-    /// For each consumer, how often it had saved when its state was returned last.
+    /// For each consumer, its number of saves when its state was last returned.
     told_states: HashMap<String, u64>,
-    /// The consumers that replicas know. One that is removed and created again is another one.
+    /// The consumers that the replicas know. A consumer that is removed and recreated counts as a new one.
     known: HashMap<String, Weak<Named>>,
 }
 
 impl Source {
-    /// Creates the source with this name. It begins where the last one has confirmed.
+    /// Creates the source with this name. It resumes at the last confirmed position.
     ///
     /// # Errors
     /// As [`Stream::named`].
@@ -56,17 +56,18 @@ impl Source {
         self.consumer.limit()
     }
 
-    /// Continues with this event.
+    /// Moves the source to this event.
     pub fn seek(&mut self, next: Sequence) {
         self.consumer.next = next;
     }
 
-    /// Stops the journal, and so the publishers, whenever more than `events` aren't confirmed.
+    /// Applies backpressure: blocks the journal, and so the publishers, whenever more than `events` are
+    /// unconfirmed.
     pub fn hold(&mut self, events: u32) {
         self.consumer.hold(events);
     }
 
-    /// Waits in an async task until there is an event to read. Returns false if nothing more will come.
+    /// Waits in an async task until there is an event to read. Returns false if no more events will arrive.
     ///
     /// # Errors
     /// As [`Consumer::next`].
@@ -74,8 +75,8 @@ impl Source {
         self.consumer.wait_async().await
     }
 
-    /// Reads the events that are there, up to `most` bytes. The batch has none if none are there, and a
-    /// single event if that is larger.
+    /// Reads the available events, up to `most` bytes. The batch is empty if there are none. An event larger
+    /// than `most` is returned alone.
     ///
     /// # Errors
     /// As [`Consumer::next`].
@@ -83,8 +84,8 @@ impl Source {
         read(&mut self.consumer, Sequence::MAX, into, most)
     }
 
-    /// Reads committed events of this range, wherever this source is, up to `most` bytes.
-    /// If the stream no longer has its start, the batch begins with the first that it has.
+    /// Reads the committed events in this range, up to `most` bytes, regardless of this source's position. If
+    /// retention has removed the start of the range, the batch begins with the oldest remaining event.
     ///
     /// # Errors
     /// As [`Consumer::next`].
@@ -97,7 +98,7 @@ impl Source {
         read(&mut self.reader(events.start)?, events.end, into, most)
     }
 
-    /// Does the same for all events that are on the disk, committed or not.
+    /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
     ///
     /// # Errors
     /// As [`Consumer::next`].
@@ -120,16 +121,17 @@ impl Source {
         Ok(consumer)
     }
 
-    /// Makes publishers refuse events of more than this size, in place of an earlier such limit.
-    /// [`Options::max_event`](crate::Options::max_event) holds in any case.
+    /// Makes publishers reject events larger than this, replacing any limit from an earlier call.
+    /// [`Options::max_event`](crate::Options::max_event) still applies.
     pub fn limit_event_size(&self, bytes: usize) {
         let core = &self.consumer.core;
         // Relaxed: the limit guards no other data.
         core.max_event_bytes.store(bytes.min(core.options.max_event), Ordering::Relaxed);
     }
 
-    /// Returns a handle that tells of saved [notes](Stream::save_note), which are among the
-    /// [new states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for its confirmation.
+    /// Returns a handle that signals when [notes](Stream::save_note) are saved; they appear among the [new
+    /// states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for the handle's
+    /// confirmation.
     #[must_use]
     pub fn watch_notes(&self) -> NoteWatch {
         NoteWatch::new(Arc::clone(&self.consumer.core))
@@ -144,7 +146,7 @@ impl Source {
         letters.map_or(Ok(Vec::new()), |letters| letters.stored(from, most))
     }
 
-    /// Says that every event below this sequence has a copy elsewhere.
+    /// Confirms that every event below this sequence is replicated.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the position can't be stored, which happens every second.
@@ -152,7 +154,7 @@ impl Source {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         if named.position() != Some(next) {
             if self.consumer.core.is_confirmer(named) {
-                // After a crash, this tells acknowledged events from those that may be cut off.
+                // After a crash, this distinguishes acknowledged events from those that may be truncated.
                 named.write_unsynced(next)?;
             }
             named.move_to(next);
@@ -177,8 +179,8 @@ impl Source {
         others.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
     }
 
-    /// Returns what the other named consumers have done since the last call, up to the event `limit`. Each
-    /// answer has about `most` bytes at most; ask again until there is none.
+    /// Returns the progress of the other named consumers since the last call, up to the event `limit`. Each
+    /// call returns up to about `most` bytes; call again until the result is empty.
     #[must_use]
     pub fn progress(&mut self, limit: Sequence, most: usize) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
@@ -199,8 +201,8 @@ impl Source {
         changes
     }
 
-    /// Makes [`progress`](Self::progress) begin with the present positions. Call this when the stream begins
-    /// to lead: its copies know everything before.
+    /// Makes [`progress`](Self::progress) start at the current positions. Call this when the stream becomes
+    /// the leader, because its replicas already have all earlier progress.
     pub fn skip_progress(&mut self) {
         for named in self.consumer.core.consumers.all() {
             if let Some(position) = named.position() {
@@ -258,8 +260,8 @@ impl Source {
         Ok(states)
     }
 
-    /// Returns the timers that haven't fired and whose events retention has removed, with their sequences. A
-    /// new copy learns of all others from their events.
+    /// Returns the pending timers whose events retention has removed, with their sequences. A new replica
+    /// learns of all other timers from their events.
     ///
     /// # Errors
     /// As [`Stream::first_sequence`].
@@ -293,7 +295,7 @@ fn read(consumer: &mut Consumer, end: Sequence, into: &mut Batch, most: usize) -
 
 impl Drop for Source {
     fn drop(&mut self) {
-        // If the position can't be stored, more events are copied again.
+        // If the position can't be stored, some events are replicated again.
         let _ = self.consumer.store();
     }
 }

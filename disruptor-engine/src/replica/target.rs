@@ -1,4 +1,4 @@
-//! Writes copied events to a standby.
+//! Writes replicated events to a standby.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::stream::StreamCore;
 use crate::stream::publisher::OwnRing;
 use crate::{CommitError, Error, PublishError, Stream};
 
-/// Writes copied events to a stream that was opened as a [standby](crate::Options::standby).
+/// Writes replicated events to a stream that was opened as a [standby](crate::Options::standby).
 pub struct Replica {
     core: Arc<StreamCore>,
     ring: OwnRing,
@@ -49,8 +49,8 @@ impl Replica {
     /// full, this waits until the disk has caught up.
     ///
     /// # Errors
-    /// Returns [`PublishError::Unavailable`] if the journal has failed or the sequence is another one. Create
-    /// a new replica then, and continue with its next sequence.
+    /// Returns [`PublishError::Unavailable`] if the journal has failed or the sequence doesn't match. In that
+    /// case, create a new replica and continue at its next sequence.
     pub fn append(&mut self, batch: &Batch) -> Result<(), PublishError> {
         let first = batch.first();
         if first != self.next {
@@ -96,7 +96,8 @@ impl Replica {
         self.core.synced()
     }
 
-    /// Takes what a consumer of the leading stream has done. No consumer with that name may read this stream.
+    /// Applies the progress of one of the leader's consumers. No consumer with that name may be reading this
+    /// stream.
     ///
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
@@ -113,7 +114,7 @@ impl Replica {
         self.core.consumers.get_or_add(&state.consumer)?.save_snapshot(state.next, &state.bytes)
     }
 
-    /// Removes a consumer that the leading stream has removed, unless it reads here.
+    /// Removes a consumer that the leader has removed, unless it is reading this stream.
     ///
     /// # Errors
     /// Returns an [`Error`] if its files can't be removed.
@@ -124,7 +125,7 @@ impl Replica {
         }
     }
 
-    /// Adds one of the leading stream's [dead letters](super::Source::dead_letters), unless it is here.
+    /// Adds one of the leader's [dead letters](super::Source::dead_letters), unless it is already present.
     /// Returns its number in this stream.
     ///
     /// # Errors
@@ -139,8 +140,8 @@ impl Replica {
         self.core.consumers.all().iter().find(|named| named.name == consumer)?.snapshot()
     }
 
-    /// Takes the [old timers](super::Source::old_timers) of the leading stream. Call this before later events
-    /// are appended, which may show that a timer has fired.
+    /// Adds the leader's [old timers](super::Source::old_timers). Call this before appending later events,
+    /// which may show that a timer has fired.
     ///
     /// # Errors
     /// Returns an [`Error`] if they can't be stored.

@@ -1,4 +1,4 @@
-//! The ids and idempotency keys of recent events. With them, what is sent twice is published only once.
+//! The ids and idempotency keys of recent events, used to deduplicate retries.
 //!
 //! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
 
@@ -12,8 +12,8 @@ use crate::envelope::{Event, Message};
 use crate::error::PublishError;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
 
-/// A key that is still in use keeps events from before the window, until all keys together have this many
-/// windows of them.
+/// A key that is still in use keeps its events from before the window, until all keys together hold this many
+/// windows' worth of events.
 const MAX_WINDOWS_KEPT: usize = 10;
 
 /// The keys whose last event is among the last `window` events. A plain id is a key with one event.
@@ -67,7 +67,7 @@ impl Entry {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
     }
 
-    /// Refuses a new event that can't come after those that the key has.
+    /// Rejects a new event that can't follow the key's existing events.
     fn check_new(&self, position: Position) -> Result<(), PublishError> {
         let last = self.last();
         if position < self.first().position {
@@ -104,8 +104,8 @@ impl Ids {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
 
-    /// Compares events with those that their key has. Returns how many of the first ones are there already,
-    /// and the sequence of the last of these. If that is all of them, it records what follows.
+    /// Compares events with those stored under their key. Returns the length of the prefix that is already
+    /// stored, and the sequence of its last event. If all events are stored, it records what follows them.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -146,7 +146,7 @@ impl Ids {
         Ok((digests.len(), last))
     }
 
-    /// Records what follows an event that was stored before that was known.
+    /// Records what follows an event, which wasn't known yet when the event was stored.
     fn set_next(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
@@ -194,8 +194,8 @@ impl Ids {
         let known = Known { position: (0, 0), sequence, digest, next: Next::Unknown };
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
         let mut origin = Origin::Plain;
-        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it counts as both. Only the
-        // time tells: the events of one call share it.
+        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it counts as both. The only
+        // evidence is the timestamp, which the events of one call share.
         if let Some((key, index @ 1..)) = split_number(id, '/')
             && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
             && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))
@@ -232,7 +232,7 @@ impl Ids {
         self.renew(key, last);
     }
 
-    /// Notes that a key has got an event, and forgets the keys that are too old.
+    /// Records a new event for a key, and evicts the keys that are too old.
     fn renew(&mut self, key: Arc<str>, sequence: Sequence) {
         self.order.push_back((sequence, key));
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {

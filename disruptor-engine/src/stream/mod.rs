@@ -76,15 +76,15 @@ pub(crate) struct StreamCore {
     pub(crate) notes: Notes,
     /// The stream of dead letters, once it is opened.
     pub(crate) dead: Mutex<Option<Stream>>,
-    /// The size of the largest event. A replication can lower that of the options.
+    /// The maximum size of an event. Replication can lower it below the value in the options.
     pub(crate) max_event_bytes: AtomicUsize,
     /// The consumer that must have handled an event before it is committed.
     confirmer: Option<Arc<Named>>,
     /// Every event below this sequence is on the disk.
     synced: AtomicI64,
-    /// Whether the journal's thread has ended, so that nothing more gets on the disk.
+    /// Whether the journal's thread has exited, so that nothing more reaches the disk.
     has_written: AtomicBool,
-    /// Whether this is a copy of another stream, to which only a replica writes.
+    /// Whether this stream is a standby, to which only a `Replica` writes.
     is_standby: AtomicBool,
     state: Mutex<State>,
     tail: Mutex<Tail>,
@@ -113,7 +113,7 @@ impl StreamCore {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Whether nothing more gets on the disk. Call this before [`synced`](Self::synced), to get the final
+    /// Whether nothing more will reach the disk. Call this before [`synced`](Self::synced), to get the final
     /// value.
     pub(crate) fn has_written(&self) -> bool {
         // Acquire: pairs with the Release in `end`, so this thread sees the last events.
@@ -160,8 +160,8 @@ impl StreamCore {
         self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
     }
 
-    /// Takes a new position of a consumer. Later consumers, receipts that wait for an outcome, and a journal
-    /// that `hold` has stopped may all wait for it.
+    /// Announces a consumer's new position. Downstream consumers, receipts that wait for an outcome, and a
+    /// journal blocked by `hold` may all be waiting for it.
     pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
             self.commit(position);
@@ -200,7 +200,7 @@ impl StreamCore {
 
     /// Whether any consumer reads new batches from memory.
     pub(crate) fn has_live_consumers(&self) -> bool {
-        // Relaxed: a consumer that comes just now reads the batch from the files.
+        // Relaxed: a consumer that goes live concurrently reads the batch from the files.
         self.live_consumers.load(Ordering::Relaxed) > 0
     }
 }
@@ -285,7 +285,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends the time as a [standby](Options::standby): publishers work from now on, and timers fire.
+    /// Promotes a [standby](Options::standby) to leader: from now on publishers work, and timers fire.
     pub fn lead(&self) {
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);

@@ -22,7 +22,7 @@ pub(crate) struct Notes {
     changed: Event,
 }
 
-/// Tells a replication when notes are saved, and takes its confirmations.
+/// Notifies the replication when notes are saved, and receives its confirmations.
 #[derive(Clone, Debug)]
 pub struct NoteWatch(Arc<StreamCore>);
 
@@ -51,7 +51,7 @@ impl NoteWatch {
         }
     }
 
-    /// Says that this many notes are replicated.
+    /// Confirms that this many notes are replicated.
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
         if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
@@ -68,8 +68,8 @@ impl Notes {
 }
 
 impl Stream {
-    /// Saves a small value durably under a name, which is like a consumer's and has at most 90 bytes. The
-    /// replicas of the stream get it, too: see [`wait_for_notes`](Self::wait_for_notes).
+    /// Saves a small value durably under a name. The name follows the rules for consumer names, and has at
+    /// most 90 bytes. The value is replicated: see [`wait_for_notes`](Self::wait_for_notes).
     ///
     /// # Errors
     /// Returns [`Error::Name`] if the name isn't valid, and [`Error::Io`] if the note can't be written.

@@ -26,7 +26,7 @@ pub struct Publisher {
     /// The encoded events of the current call, and the end of each.
     stored: Vec<u8>,
     ends: Vec<usize>,
-    /// The digest of each event of the current call, if that has an idempotency key.
+    /// The digest of each event of the current call, if the call has an idempotency key.
     digests: Vec<u64>,
 }
 
@@ -110,10 +110,10 @@ impl Publisher {
         self.publish_all(messages, false)
     }
 
-    /// Publishes the events of a request as [`try_publish_batch`](Self::try_publish_batch) does, but leaves
-    /// out those that an earlier attempt with the same key has stored. The key replaces each message's id and
-    /// version. The stream knows it while its last event is among the last
-    /// [`Options::id_window`](crate::Options::id_window), also after a restart and on a standby.
+    /// Like [`try_publish_batch`](Self::try_publish_batch), but skips the events that an earlier attempt with
+    /// the same key has stored. The key replaces each message's id and version. The stream remembers the key
+    /// while its last event is among the last [`Options::id_window`](crate::Options::id_window) events, even
+    /// after a restart and on a standby.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing: [`PublishError::KeyReused`] if the key was used for
@@ -146,7 +146,8 @@ impl Publisher {
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, and publishes
-    /// nothing. If all events are stored, the stream learns what follows them, until it is closed.
+    /// nothing. If all events are already stored, the stream records what follows them, and remembers that
+    /// until it is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
@@ -263,7 +264,7 @@ impl OwnRing {
         Self::join_any(core)
     }
 
-    /// Does the same for a standby.
+    /// Like `join`, but also works on a standby.
     pub(crate) fn join_any(core: &StreamCore) -> Result<Self, PublishError> {
         match &*core.state() {
             // The journal has failed, but the stream's own thread hasn't noticed yet.
@@ -319,7 +320,7 @@ impl OwnRing {
     }
 }
 
-/// Copies encoded events into slots. The first begins at `begin`, which then moves behind the last.
+/// Copies encoded events into slots. The first starts at `begin`, which is then advanced past the last.
 fn fill<'s>(slots: impl Iterator<Item = &'s mut Slot>, stored: &[u8], ends: &[usize], begin: &mut usize) {
     for (slot, end) in slots.zip(ends) {
         slot.set(&stored[*begin..*end]);
@@ -328,11 +329,11 @@ fn fill<'s>(slots: impl Iterator<Item = &'s mut Slot>, stored: &[u8], ends: &[us
 }
 
 /// The receipt of a published event. It is also a future: `receipt.await` waits until the event is committed.
-/// In memory, that is at once.
+/// In an in-memory engine, it completes immediately.
 #[derive(Clone, Debug)]
 #[must_use = "an event is committed when `wait` returns"]
 pub struct Receipt {
-    /// `None` for a message in memory, which nothing more can happen to.
+    /// `None` for an in-memory message, which is final as soon as it is published.
     core: Option<Arc<StreamCore>>,
     epoch: usize,
     sequence: Sequence,
@@ -340,8 +341,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the receipt of a call that has published `events` from the sequence `first` on. If it has left
-    /// all out, the receipt is that of the `known` event, or of the last committed one.
+    /// Returns the receipt of a call that has published `events` from the sequence `first` on. If all were
+    /// duplicates, it is the receipt of the `known` event, or of the last committed one.
     #[inline]
     fn new(
         core: &Arc<StreamCore>,
@@ -371,8 +372,8 @@ impl Receipt {
         self.is_new
     }
 
-    /// Whether the journal was opened again between the two events. The earlier one may then be lost although
-    /// the later one is committed.
+    /// Whether the journal was reopened between the two events. If so, the earlier one may be lost even
+    /// though the later one is committed.
     pub(crate) fn is_of_other_journal(&self, other: &Self) -> bool {
         self.epoch != other.epoch
     }
@@ -416,8 +417,8 @@ impl Receipt {
         core.signal.committed_async(self.sequence, || self.result(core)).await
     }
 
-    /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Set a
-    /// limit of your own: without such a consumer, this never ends.
+    /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Apply
+    /// your own timeout: if there is no such consumer, this never completes.
     ///
     /// # Errors
     /// As [`wait`](Self::wait). In memory there are no outcomes, and the error is [`CommitError::Closed`].

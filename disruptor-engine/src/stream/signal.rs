@@ -24,12 +24,12 @@ pub(crate) struct Signal {
     commits: Mutex<Commits>,
 }
 
-/// Tasks that wait until their own event is committed. A commit wakes only those whose event it has, since
-/// there may be thousands.
+/// Tasks that wait until their own event is committed. There may be thousands, so a commit wakes only the
+/// tasks whose events it includes.
 #[derive(Debug, Default)]
 struct Commits {
     waiting: Vec<(Sequence, Waker)>,
-    /// The number of times that all tasks were woken. Those that still wait must enter again.
+    /// The number of times that all tasks were woken. Tasks that are still waiting must then register again.
     round: u64,
 }
 
@@ -125,7 +125,7 @@ impl Signal {
                 entered = Some((commits.round, context.waker().clone()));
             }
             drop(commits);
-            // This check sees every commit that came before the entry.
+            // This check sees every commit that came before the registration.
             check().map_or(Poll::Pending, Poll::Ready)
         })
         .await
@@ -162,7 +162,7 @@ pub(crate) fn wait<T>(
             return Some(found);
         }
         let listener = event.listen();
-        // This check sees every change that came before the listener.
+        // This check sees every change that came before the listener was registered.
         if let Some(found) = check() {
             return Some(found);
         }

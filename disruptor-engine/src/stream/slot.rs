@@ -1,9 +1,9 @@
 //! The slots of the ring, in which events wait for the journal.
 
-/// The size of the events that a slot stores in itself. Small events are then next to each other in memory.
+/// The maximum size of an event that a slot stores inline. Small events are then adjacent in memory.
 const SMALL: usize = 160;
 
-/// The memory for large events that a slot keeps for the next one. It gives more than this back.
+/// The maximum heap capacity that a slot keeps for its next large event. Larger buffers are released.
 const MAX_KEPT: usize = 64 << 10;
 
 /// A slot of the ring, with one encoded event.

@@ -26,7 +26,7 @@ const SAVE_INTERVAL: Sequence = 100_000;
 /// Each write of the file has two syncs, which slow down those of the journal.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause before another try when the stream was unavailable.
+/// The delay before a retry when the stream was unavailable.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The timers of a stream.
@@ -35,7 +35,7 @@ pub(crate) struct Timers {
     path: PathBuf,
     pending: Mutex<Pending>,
     saving: Mutex<()>,
-    /// Wakes the thread of the timers. It isn't woken by each commit, which would take as long as publishing.
+    /// Wakes the timer thread. Waking it on every commit would cost as much as publishing.
     changed: event_listener::Event,
 }
 
@@ -123,7 +123,7 @@ impl Timers {
         }
     }
 
-    /// Forgets the timers that events from this sequence on have set, because those were cut off.
+    /// Forgets the timers set by events from this sequence on, because those events were truncated.
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         {
             let mut pending = lock(&self.pending);
@@ -133,7 +133,7 @@ impl Timers {
         self.save()
     }
 
-    /// Takes an event that was copied from another stream, which also fires its timers.
+    /// Processes an event that was replicated from the leader. The leader also fires the timers.
     pub(crate) fn copy(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(event) = Event::decode(sequence, stored)
             && event.has_fields()
@@ -214,7 +214,7 @@ fn number(bytes: &mut &[u8]) -> Option<Sequence> {
 pub(crate) fn run(core: &Arc<StreamCore>) {
     let mut publisher = Publisher::new(Arc::clone(core));
     let mut saved_at = Instant::now();
-    // Another stream fires the timers of a standby.
+    // A standby's timers are fired by the leader.
     let look = || {
         let pending = lock(&core.timers.pending);
         (pending.next().filter(|_| !core.is_standby()), pending.has_many())
@@ -226,7 +226,7 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
         let until_save = is_to_save.then(|| SAVE_PAUSE.saturating_sub(saved_at.elapsed()));
         let left = until_timer.into_iter().chain(until_save).min();
         if left != Some(Duration::ZERO) {
-            // The system's clock may be changed, so this waits for an hour at most.
+            // The system clock may be changed, so this waits for an hour at most.
             let deadline = left.map(|left| Instant::now() + left.min(Duration::from_secs(3600)));
             wait(&core.timers.changed, deadline, || {
                 (look() != (next, is_to_save) || core.is_closed()).then_some(())

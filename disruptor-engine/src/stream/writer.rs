@@ -197,8 +197,8 @@ impl StreamCore {
         self.end();
     }
 
-    /// Waits for the end of the ring. Meanwhile it applies retention by age, since the ring's stage only runs
-    /// when events come.
+    /// Waits for the ring to stop. Meanwhile it applies retention by age, because the ring's stage only runs
+    /// when events arrive.
     fn join(&self, mut running: Running<Handlers>) -> Result<Handlers, Failure> {
         let Retention::Age(age) = self.options.retention else { return running.join() };
         let period = (age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD);
@@ -240,7 +240,7 @@ impl StreamCore {
     }
 
     fn reopen(self: &Arc<Self>, epoch: usize) -> Result<Running<Handlers>, Error> {
-        // A new journal, or an older copy, would hand out the sequences of acknowledged events again.
+        // A new journal, or one restored from a backup, would reuse the sequences of acknowledged events.
         let path = self.directory.join("journal");
         let exists = path.try_exists().unwrap_or(true);
         let journal = exists.then(|| open_journal(&self.options, &self.directory)).transpose()?;
