@@ -52,5 +52,5 @@ pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
 /// Compiles the example on this docs page.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/server/http.md")]
+#[doc = include_str!("../../docs/server/embedding.md")]
 struct Page;

@@ -147,7 +147,7 @@ pub(crate) fn routes(app: Shared) -> Router {
     let unknown = async || {
         Failure::new(StatusCode::NOT_FOUND, "no such route")
             .code(Code::RouteNotFound)
-            .help("GET /api/v1/disruptor lists the pipelines, and docs/server/http.md all routes")
+            .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md all routes")
     };
     let wrong_method = async || {
         Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")

@@ -1,4 +1,4 @@
-//! What an input stores about its files. `docs/server/inputs.md` describes the format.
+//! What an input stores about its files. `docs/reference/formats.md` describes the format.
 
 use std::collections::BTreeSet;
 use std::io;
