@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownAgent))]
 #[non_exhaustive]
 pub struct AgentStatus {
-    /// The agent's name. Workers have a number after it, as in `score_2`.
+    /// The agent's name. Workers have a numeric suffix, as in `score_2`.
     #[cfg_attr(feature = "utoipa", schema(example = "risk"))]
     pub name: String,
-    /// Whether it takes messages.
+    /// Whether it is running.
     pub state: AgentState,
     /// The number of messages that it hasn't handled yet.
     pub lag: u64,
@@ -18,16 +18,16 @@ pub struct AgentStatus {
     pub handled: u64,
     /// How many messages it handled in the last second.
     pub per_second: u64,
-    /// How often it has failed.
+    /// The number of times that it has failed.
     pub errors: u64,
-    /// How often it was restarted.
+    /// The number of times that it has restarted.
     pub restarts: u64,
-    /// The number of messages that it gave up on.
+    /// The number of messages that it has dead-lettered.
     pub dead: u64,
     /// How long it has been handling its current message, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
-    /// The median time that messages took to reach it, in seconds.
+    /// The median latency from publishing to this agent, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// The reason for its last failure.
@@ -35,7 +35,7 @@ pub struct AgentStatus {
     pub last_error: Option<String>,
 }
 
-/// Whether an agent takes messages.
+/// Whether an agent is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownState))]
 #[serde(rename_all = "snake_case")]
@@ -44,11 +44,11 @@ pub enum AgentState {
     /// It handles messages, or waits for them.
     #[default]
     Running,
-    /// It was told to pause.
+    /// It has been paused.
     Paused,
     /// It has failed, and will be restarted.
     Restarting,
-    /// It has ended.
+    /// It has stopped.
     Stopped,
     /// A value that this version doesn't know. Servers never send it.
     #[serde(other)]

@@ -1,30 +1,30 @@
-//! What is wrong, since when, and what to do about it.
+//! Alerts: what is wrong, since when, and what to do about it.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Something that is wrong.
+/// An active alert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Alert {
-    /// How bad it is.
+    /// The severity.
     pub level: AlertLevel,
-    /// What it is.
+    /// The kind of problem.
     pub kind: AlertKind,
-    /// The pipeline, unless it is about the server.
+    /// The affected pipeline. Absent if the alert is about the whole server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "orders"))]
     pub pipeline: Option<String>,
-    /// The stage or the input, if it is about one.
+    /// The affected stage or input, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "notify"))]
     pub stage: Option<String>,
-    /// The sequence of the event that the stage is at.
+    /// The sequence of the stage's current event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event: Option<u64>,
-    /// The number of events that it concerns.
+    /// The number of affected events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events: Option<u64>,
     /// What is wrong.
@@ -39,20 +39,20 @@ pub struct Alert {
         schema(example = "Check that its target works. The stage retries, and no event is lost.")
     )]
     pub help: String,
-    /// Since when, as far as the server knows.
+    /// When the server first observed the problem.
     #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
     pub since: String,
 }
 
-/// How bad something is. The worst comes first.
+/// The severity of an alert. The most severe sorts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlertLevel {
-    /// Events aren't taken or aren't handled.
+    /// Events aren't being accepted or handled.
     Critical,
-    /// It can become worse, or somebody has to look at it.
+    /// The problem may get worse, or needs someone's attention.
     #[default]
     Warning,
     /// A value that this version doesn't know. Servers never send it.
@@ -60,13 +60,13 @@ pub enum AlertLevel {
     Unknown,
 }
 
-/// What is wrong.
+/// The kind of an alert.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlertKind {
-    /// A pipeline takes no events.
+    /// A pipeline isn't accepting events.
     Unavailable,
     /// The disk is nearly full.
     Disk,
@@ -74,25 +74,26 @@ pub enum AlertKind {
     Halted,
     /// A stage has been handling one event for a long time.
     Stuck,
-    /// A stage makes no progress, although events wait for it.
+    /// A stage makes no progress, although events are waiting for it.
     NoProgress,
-    /// More events wait for a stage than it handles in ten seconds.
+    /// A stage's backlog is more than it handles in ten seconds.
     Backlog,
     /// A stage fails or restarts often.
     Failing,
-    /// A stage gets its events too late.
+    /// A stage's latency exceeds the limit.
     Slow,
-    /// An input waits for a remedy, has stopped, or has skipped data.
+    /// An input is blocked by an error, has stopped, or has skipped data.
     Input,
-    /// The stages were stopped, an agent is paused, or an embedded pipeline has ended.
+    /// The stages were stopped, an agent is paused, or an embedded pipeline has shut down.
     Stopped,
-    /// A replicated pipeline takes no events, or one of its replicas needs attention.
+    /// A replicated pipeline isn't accepting events, or one of its replicas needs attention.
     Replication,
-    /// Other servers of the cluster don't answer.
+    /// Other servers of the cluster don't respond.
     ServerDown,
-    /// This server can't reach a part of the cluster, or that is less safe than it should be.
+    /// This server can't reach part of the cluster, or the cluster is less fault-tolerant or secure than it
+    /// should be.
     Cluster,
-    /// A stage has given up on events, and nobody has dealt with them.
+    /// A stage has dead letters that nobody has resent or dismissed.
     DeadLetters,
     /// Retention has removed events before a stage got them.
     Expired,
@@ -114,7 +115,7 @@ pub enum HealthStatus {
     Warning,
     /// There is a critical alert.
     Critical,
-    /// The server is too old to tell, or sent a value that this version doesn't know.
+    /// The server predates this field, or sent a value that this version doesn't know.
     #[default]
     #[serde(other)]
     Unknown,
@@ -131,25 +132,25 @@ impl HealthStatus {
     }
 }
 
-/// Limits that replace the server's for one request.
+/// Alert thresholds that override the server's for one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct AlertOverrides {
-    /// The seconds after which a stage that stays at one event is critical.
+    /// A stage that spends this many seconds on one event is critical.
     #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
     pub stuck: Option<f64>,
-    /// Warns of a stage that is more than this many events behind.
+    /// Warn if a stage lags by more than this many events.
     #[cfg_attr(feature = "utoipa", param(required = false, value_type = i64, minimum = 0))]
     #[serde(deserialize_with = "int64")]
     pub backlog: Option<u64>,
-    /// Warns of a stage that gets events later than this many seconds after their publication.
+    /// Warn if a stage's latency exceeds this many seconds.
     #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
     pub latency: Option<f64>,
 }
 
-/// Refuses what the API's description, which has only signed numbers, doesn't allow.
+/// Rejects values outside the range that the OpenAPI description allows: it only has signed integers.
 fn int64<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let number = Option::<i64>::deserialize(deserializer)?.map(u64::try_from).transpose();
     number.map_err(|_| serde::de::Error::custom("the number can't be negative"))

@@ -13,10 +13,10 @@ pub struct ClusterDetails {
     pub members: Vec<MemberDetails>,
     /// The replicated pipelines.
     pub pipelines: Vec<ReplicatedPipeline>,
-    /// Why the server can't reach a part of the cluster now.
+    /// Why the server currently can't reach part of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// What works, but is less safe than it should be.
+    /// Conditions that work, but are less safe than they should be.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -36,7 +36,7 @@ pub struct MemberDetails {
     pub state: MemberState,
     /// For how many seconds it has been in that state.
     pub since: u64,
-    /// The version of its program.
+    /// The server's version.
     pub version: String,
     /// The names of the pipelines that it leads.
     pub leads: Vec<String>,
@@ -87,14 +87,14 @@ pub struct ReplicatedPipeline {
     pub lag: u64,
     /// All replicas, as last reported by gossip.
     pub copies: Vec<Replica>,
-    /// The servers of which a majority must have an event before `quorum` acknowledges it.
+    /// The voting servers. `quorum` acknowledges an event once a majority of them has it.
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required))]
     pub voters: Vec<String>,
-    /// Why it accepts no events.
+    /// Why the pipeline isn't accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// What is wrong although it accepts events.
+    /// A problem that doesn't stop the pipeline from accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The definition of a pipeline, as a file or a request has it.
+//! The definition of a pipeline, as written in a file or a request.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::inputs::InputDefinition;
 use crate::stages::StageDefinition;
 use crate::units::{ByteSize, Retention};
 
-/// The definition of a pipeline. A name is enough: `{"name": "orders"}` makes a durable stream.
+/// The definition of a pipeline. A name is enough: `{"name": "orders"}` defines a durable stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -25,27 +25,28 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: Option<String>,
-    /// The stages by name. The flow also has `journal`, which is always there, and may name the
-    /// server's custom stages.
+    /// The stages by name. The flow can also name the built-in `journal` stage and the server's custom
+    /// stages.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stages: BTreeMap<String, StageDefinition>,
-    /// What the pipeline reads by itself, besides the events that clients publish: lines from TCP
-    /// connections, and files.
+    /// The inputs by name: TCP ports and files that the pipeline reads, in addition to the events that
+    /// clients publish.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, InputDefinition>,
-    /// Events with what the stages should make of them. `disruptor test` compares, and servers ignore this.
+    /// Test cases: events and the expected results of the stages. `disruptor test` runs them; servers ignore
+    /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<Example>,
-    /// The number of slots in the ring, a power of two. That many events can wait for the disk before
-    /// publishers wait. The default is 8192.
+    /// The number of slots in the ring, a power of two. Publishers block once that many events are waiting to
+    /// be written to disk. The default is 8192.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = 8192))]
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have replicas, and whether publishing waits for them. The flow can
-    /// then name the stage `replicate`.
+    /// Whether the pipeline is replicated in a cluster, and whether publishing waits for the replicas. The
+    /// flow of a replicated pipeline can name the stage `replicate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events.
@@ -56,7 +57,7 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
     pub retention: Option<Retention>,
-    /// The maximum size of an event, such as `1 MiB`, which is the default.
+    /// The maximum size of an event. The default is `1 MiB`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
@@ -83,14 +84,14 @@ impl Definition {
         }
     }
 
-    /// Whether the servers of a cluster have replicas.
+    /// Whether the pipeline is replicated in a cluster.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         self.consistency.unwrap_or_default() != Consistency::Local
     }
 }
 
-/// Events, and what the stages should make of them.
+/// A test case: events and the expected results of the stages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -98,19 +99,20 @@ impl Definition {
 pub struct Example {
     /// What the example shows.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "utoipa", schema(example = "an order without a quantity is refused"))]
+    #[cfg_attr(feature = "utoipa", schema(example = "an order without a quantity is rejected"))]
     pub name: Option<String>,
-    /// The data of the events, in their order.
+    /// The data of the events to publish, in order.
     pub given: Vec<Value>,
     /// For each stage, the data of the events that pass it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub passes: BTreeMap<String, Vec<Value>>,
-    /// For each stage, a part of the reason for each event that it rejects or fails to handle.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    /// For each stage, the events that it rejects or fails to handle, each given as a substring of the
+    /// reason.
+    #[serde(alias = "rejects", skip_serializing_if = "BTreeMap::is_empty")]
     pub refuses: BTreeMap<String, Vec<String>>,
 }
 
-/// What all pipelines of a file have in common, unless a definition says otherwise.
+/// Defaults for all pipelines in a file. Each definition can override them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -120,7 +122,7 @@ pub struct Defaults {
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time.
     pub producers: Option<Producers>,
-    /// Whether the servers of a cluster have replicas, and whether publishing waits for them.
+    /// Whether pipelines are replicated in a cluster, and whether publishing waits for the replicas.
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events.
     pub wait_strategy: Option<WaitStrategy>,
@@ -139,8 +141,8 @@ pub enum Producers {
     /// Any number of clients publish at the same time.
     #[default]
     Multi,
-    /// One request at a time publishes; others are refused meanwhile. The events of a request, however long,
-    /// are therefore consecutive.
+    /// Only one request publishes at a time; concurrent requests are rejected. The events of a request
+    /// therefore get consecutive sequences, however many there are.
     Single,
 }
 
@@ -150,12 +152,13 @@ pub enum Producers {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Once it is on the disk. There are no replicas.
+    /// Once it is on disk. There are no replicas.
     #[default]
     Local,
-    /// Once it is on the disk. Replicas follow, and a failover can lose the last events.
+    /// Once it is on the leader's disk. Replicas follow asynchronously, so a failover can lose the latest
+    /// events.
     Async,
-    /// Once it is on the disk and a majority of the replicas has it. A failover loses nothing.
+    /// Once it is on the leader's disk and a majority of the replicas has it. A failover loses nothing.
     Quorum,
 }
 
@@ -166,18 +169,19 @@ pub enum Consistency {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum WaitStrategy {
-    /// Sleeps until the kernel wakes it. Uses no processor time while idle.
+    /// Sleeps until the kernel wakes it. Uses no CPU time while idle.
     #[default]
     Blocking,
-    /// As `blocking`, but the sleeping thread pays for the wake-up instead of the publishers.
+    /// Like `blocking`, but the cost of a wake-up falls on the sleeping thread instead of the publishers.
     LiteBlocking,
-    /// Spins, then yields, then sleeps for short times.
+    /// Spins, then yields, then sleeps for short intervals.
     PhasedBackoff,
-    /// Sleeps for short times.
+    /// Sleeps for short intervals.
     Sleeping,
     /// Yields its core to other threads. Uses a core while idle.
     Yielding,
-    /// Never gives its core away. The fastest, if there are more cores than such threads.
+    /// Spins without yielding. The fastest strategy, provided that there are more cores than spinning
+    /// threads.
     BusySpin,
 }
 

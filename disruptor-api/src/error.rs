@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: treat
-/// one that you don't know by the HTTP status.
+/// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: fall
+/// back to the HTTP status for an unknown one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 // OpenAPI describes a code as a string, because generated clients reject values that an enum lacks.
 #[serde(rename_all = "snake_case")]
@@ -22,9 +22,9 @@ pub enum Code {
     Unauthorized,
     /// The token's role, or the request's origin, doesn't allow this.
     Forbidden,
-    /// The server has no tokens, so it responds only under a local name.
+    /// The server has no tokens, so it only accepts requests for a local host name.
     HostNotAllowed,
-    /// Something that has no code of its own doesn't exist.
+    /// The resource doesn't exist, and no more specific code applies.
     NotFound,
     /// The API has no such route.
     RouteNotFound,
@@ -44,11 +44,11 @@ pub enum Code {
     MethodNotAllowed,
     /// The request conflicts with the current state.
     Conflict,
-    /// A pipeline of this name exists with another definition.
+    /// A pipeline of this name exists with a different definition.
     PipelineExists,
     /// The pipeline has `producers: single`, and another request is publishing.
     ProducerBusy,
-    /// The `Idempotency-Key` was already used for other data. Nothing was stored.
+    /// The `Idempotency-Key` was already used for different data. Nothing was stored.
     IdempotencyKeyReused,
     /// The `Idempotency-Key` was already used, too long ago to compare the data. Nothing was stored.
     IdempotencyKeyExpired,
@@ -66,15 +66,15 @@ pub enum Code {
     InvalidDefinition,
     /// The client exceeds a rate or connection limit.
     RateLimited,
-    /// The server has failed.
+    /// An internal error occurred in the server.
     Internal,
     /// Another server of the cluster can't be reached.
     BadGateway,
-    /// The server can't do this now.
+    /// The server is temporarily unable to handle the request.
     Unavailable,
     /// The ring is full, because publishers are faster than the disk.
     RingFull,
-    /// Another server leads the pipeline, or none does.
+    /// Another server leads the pipeline, or it has no leader.
     NotLeader,
     /// The request has timed out. It may still take effect.
     Timeout,
@@ -94,9 +94,9 @@ pub enum Code {
     InvalidFilter,
     /// In `problems`: the server's `allow` section doesn't permit this target, path or program.
     NotAllowed,
-    /// In `problems`: a secret is `***`, as servers show it.
+    /// In `problems`: a secret is `***`, the placeholder that servers show instead of its value.
     MissingSecret,
-    /// A code that this version doesn't know, or none. Servers never send this.
+    /// The code is missing, or unknown to this version. Servers never send this.
     #[default]
     #[serde(other)]
     Unknown,
@@ -161,13 +161,13 @@ pub struct Refusal {
     /// The number of events of this request that were stored before the error. Don't send them again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<u64>,
-    /// The names that exist, if the request names something that doesn't and they are few.
+    /// If the request names something that doesn't exist: the valid names, unless there are many.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known: Vec<String>,
     /// All errors of a definition, with their locations.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
-    /// When to retry, if that can help: the header `Retry-After`.
+    /// The `Retry-After` header: when to retry, if a retry can succeed.
     #[serde(skip)]
     pub retry_after: Option<Duration>,
 }
@@ -205,7 +205,7 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "/retenton"))]
     pub pointer: Option<String>,
-    /// Where in the value's text the error begins, in bytes.
+    /// The byte offset of the error within the value.
     #[serde(skip)]
     pub offset: Option<u32>,
 }
@@ -242,7 +242,7 @@ impl Problem {
         Self { pointer: Some(format!("{pointer}{inner}")), ..self }
     }
 
-    /// Sets where in the value's text the error begins, in bytes.
+    /// Sets the byte offset of the error within the value.
     #[must_use]
     pub fn offset(self, offset: usize) -> Self {
         Self { offset: u32::try_from(offset).ok(), ..self }

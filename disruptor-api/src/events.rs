@@ -6,27 +6,28 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-/// The acknowledgement that all events are on the disk.
+/// The acknowledgement that all events of a request are on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Published {
-    /// The sequence of the last event. If the request was an empty array, that of the last one before.
+    /// The sequence of the request's last event. For an empty array, the sequence of the pipeline's last
+    /// event.
     #[cfg_attr(feature = "utoipa", schema(example = 41))]
     pub sequence: i64,
     /// The number of events in the request.
     #[cfg_attr(feature = "utoipa", schema(example = 1))]
     pub events: u64,
-    /// True if the events were already there, from an earlier request with the same `Idempotency-Key`.
+    /// True if an earlier request with the same `Idempotency-Key` had already stored the events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub duplicate: bool,
-    /// What the stage did with the event, if the request asked for that.
+    /// What the stage did with the event, if the request waited for a stage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
     /// Why the stage rejected the event, or which upstream stage withheld it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Something to improve in the request.
+    /// A suggestion for improving the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -45,26 +46,26 @@ pub enum Outcome {
     Dead,
     /// An upstream stage withheld the event.
     Withheld,
-    /// It hasn't handled the event in time, but still will.
+    /// The wait timed out. The stage will still handle the event.
     Pending,
     /// A value that this version doesn't know. Servers never send it.
     #[serde(other)]
     Unknown,
 }
 
-/// An event with its place in the order.
+/// An event with its sequence and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ReadEvent, bound = ""))]
 #[non_exhaustive]
 pub struct Event<T = Value> {
-    /// Its place in the order of all events.
+    /// Its position in the stream.
     #[cfg_attr(feature = "utoipa", schema(example = 41))]
     pub sequence: i64,
     /// When it was published.
     #[serde(with = "time")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
-    /// What it is about.
+    /// The entity that it is about, such as an account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The `Idempotency-Key` with which it was published.
@@ -73,7 +74,7 @@ pub struct Event<T = Value> {
     /// Its kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// What it belongs to.
+    /// The correlation id, such as the id of a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub correlation: Option<String>,
     /// The event that caused it.
@@ -87,18 +88,18 @@ pub struct Event<T = Value> {
     pub data: T,
 }
 
-/// An event that a stage gave up on.
+/// An event that a stage failed to handle, even after retries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = Dead))]
 #[non_exhaustive]
 pub struct DeadLetter {
     /// Its number among the dead letters.
     pub number: u64,
-    /// The stage that gave up.
+    /// The stage that failed.
     pub stage: String,
-    /// Why it gave up.
+    /// Why it failed.
     pub reason: String,
-    /// When it gave up.
+    /// When the event was dead-lettered.
     #[serde(with = "time")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
@@ -113,7 +114,7 @@ pub struct DeadLetter {
     pub event: Event<Box<RawValue>>,
 }
 
-/// Times as in RFC 3339.
+/// Timestamps in RFC 3339 format.
 mod time {
     use std::time::SystemTime;
 

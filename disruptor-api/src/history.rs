@@ -15,8 +15,8 @@ pub enum Span {
     Day,
 }
 
-/// What a pipeline did. All lists have a value for each step of time, the oldest first. It is `null` while
-/// nothing is known, as before the server's start, and for the latency also while no event was handled.
+/// The history of a pipeline. Each list has one value per time step, oldest first. A value is `null` if there
+/// is no data, as before the server started. A latency is also `null` if no event was handled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -28,33 +28,32 @@ pub struct PipelineHistory {
     pub start: String,
     /// The length of a step, in seconds.
     pub step: u64,
-    /// The events that were published in a second.
+    /// Events published per second.
     pub published: Vec<Option<f32>>,
     /// The stages, by name.
     pub stages: Vec<StageHistory>,
 }
 
-/// What a stage did.
+/// The history of a stage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct StageHistory {
     /// The stage's name.
     pub name: String,
-    /// The events that it has handled or withheld in a second.
+    /// Events handled or withheld per second.
     pub handled: Vec<Option<f32>>,
-    /// The most events that waited for it.
+    /// The peak backlog, in events.
     pub backlog: Vec<Option<f32>>,
-    /// The time from an event's publication until the stage had handled it, in seconds: half of the events
-    /// took no longer.
+    /// The median latency in seconds, from publishing until the stage had handled the event.
     pub latency_p50: Vec<Option<f32>>,
-    /// The same for 99 % of the events.
+    /// The p99 of that latency.
     pub latency_p99: Vec<Option<f32>>,
-    /// The events that it gave up on.
+    /// The number of events dead-lettered.
     pub failed: Vec<Option<f32>>,
 }
 
-/// What all pipelines did. The lists are as in the history of a pipeline.
+/// The history of all pipelines. The lists work as in the history of one pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -68,19 +67,19 @@ pub struct ServerHistory {
     pub pipelines: Vec<PipelineSummary>,
 }
 
-/// What a pipeline did, in short.
+/// The history of a pipeline, aggregated over its stages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct PipelineSummary {
     /// The pipeline's name.
     pub name: String,
-    /// The events that were published in a second.
+    /// Events published per second.
     pub published: Vec<Option<f32>>,
-    /// The most events that waited for a stage.
+    /// The peak backlog of any stage, in events.
     pub backlog: Vec<Option<f32>>,
-    /// The longest time that 99 % of the events took until a stage had handled them, in seconds.
+    /// The highest p99 latency of any stage, in seconds.
     pub latency_p99: Vec<Option<f32>>,
-    /// The events that stages gave up on.
+    /// The number of events dead-lettered.
     pub failed: Vec<Option<f32>>,
 }

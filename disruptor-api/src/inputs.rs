@@ -7,14 +7,14 @@ use serde_json::json;
 
 use crate::defaults::with_defaults;
 
-/// Something from which a pipeline takes events by itself.
+/// A source from which a pipeline reads events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InputDefinition {
-    /// Takes a line for each event from everybody who connects.
+    /// Listens on a TCP port, and reads one event per line from any client.
     Tcp(TcpInput),
     /// Reads files, and follows them as they grow.
     File(FileInput),
@@ -34,38 +34,37 @@ impl InputDefinition {
     }
 }
 
-/// How a text is split into events.
+/// The format of an input: how it is split into events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Form {
-    /// JSON: a line for each event, an array of events, or values over several lines.
+    /// JSON: one event per line, an array of events, or values that span several lines.
     #[default]
     Json,
-    /// A table with a line of column names, as spreadsheets save it. Commas, semicolons, tabs or `|` separate
-    /// the columns. Each row becomes an object.
+    /// CSV with a header row. The separator is a comma, semicolon, tab or `|`. Each row becomes an object.
     Csv,
-    /// Each line is an event, whatever it is.
+    /// Plain text: each line is an event.
     Text,
 }
 
-/// What a table doesn't say about itself.
+/// Overrides for what is otherwise detected from the CSV data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct CsvOptions {
-    /// The separator, such as `;` or `tab`. The default follows from the header.
+    /// The separator, such as `;` or `tab`. By default it is detected from the header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub separator: Option<String>,
-    /// The decimal mark. The default follows from the numbers.
+    /// The decimal mark. By default it is detected from the numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<DecimalMark>,
-    /// The types of columns by name; `*` stands for all others. The default follows from a column's first
-    /// value.
+    /// The column types by name; `*` stands for all other columns. By default a type is inferred from the
+    /// column's first value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub types: BTreeMap<String, ColumnType>,
 }
@@ -98,28 +97,27 @@ pub enum ColumnType {
     Boolean,
 }
 
-/// Takes a line for each event from everybody who connects.
+/// Listens on a TCP port, and reads one event per line from any client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TcpInput {
-    /// The address and port to listen on. The operator must allow addresses that other machines can reach.
+    /// The address and port to listen on. Any address but loopback must be listed in `allow.listen`.
     #[cfg_attr(feature = "utoipa", schema(example = "127.0.0.1:9400"))]
     pub bind: String,
-    /// Whether each event is answered with a line: its sequence once it is on the disk, or what is wrong with
-    /// it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether to acknowledge each event with a line: its sequence once it is on disk, or an error.
+    #[serde(alias = "acks", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub answers: bool,
     /// The format of the events. The default is JSON.
     #[serde(alias = "format", default, skip_serializing_if = "is_default")]
     pub form: Form,
-    /// How to read a table. Any of these options implies the format `csv`.
+    /// CSV options. Any of them implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
-    /// The number of connections at a time. The default is 100.
+    /// The maximum number of concurrent connections. The default is 100.
     #[serde(default = "hundred")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 100))]
     pub connections: u32,
@@ -133,25 +131,26 @@ impl TcpInput {
     }
 }
 
-/// Reads files, and follows them as they grow and are rotated. Each event is published once, also after a
-/// restart.
+/// Reads files, and follows them as they grow and are rotated. Each event is published once, even across
+/// restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FileInput {
-    /// The file, or several with `*` and `?` in the name. Compressed files (gzip, zstd) are read, too.
+    /// The path. The file name may contain the wildcards `*` and `?`. Compressed files (gzip, zstd) are read,
+    /// too.
     #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
-    /// The format of the events. The default is that of the name: a table for `.csv` and `.tsv`, else JSON.
+    /// The format of the events. The default depends on the extension: CSV for `.csv` and `.tsv`, otherwise
+    /// JSON.
     #[serde(alias = "format", default, skip_serializing_if = "Option::is_none")]
     pub form: Option<Form>,
-    /// How to read a table. Any of these options implies the format `csv`.
+    /// CSV options. Any of them implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
-    /// Whether to skip a line that can't be read. Otherwise the input waits there until it is
-    /// corrected.
+    /// Whether to skip an invalid line. Otherwise the input waits at that line until it is corrected.
     #[serde(alias = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
@@ -175,10 +174,10 @@ pub struct StdinInput {
     /// The format of the events. The default is JSON.
     #[serde(alias = "format", skip_serializing_if = "is_default")]
     pub form: Form,
-    /// How to read a table. Any of these options implies the format `csv`.
+    /// CSV options. Any of them implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
-    /// Whether to skip a line that can't be read. Otherwise the input ends there.
+    /// Whether to skip an invalid line. Otherwise the input stops at that line.
     #[serde(alias = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
@@ -193,7 +192,7 @@ pub struct InputStatus {
     pub name: String,
     /// The kind of the input, such as `tcp`.
     pub kind: String,
-    /// Whether it takes events.
+    /// Whether it is reading events.
     #[cfg_attr(feature = "utoipa", schema(value_type = InputState))]
     pub state: String,
     /// The number of events that it has published since the pipeline started.
@@ -220,14 +219,14 @@ impl InputStatus {
     }
 }
 
-/// Whether an input takes events.
+/// Whether an input is reading events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InputState {
-    /// It takes events as they come.
+    /// It reads events as they arrive.
     #[default]
     Running,
     /// It is blocked until the error in `last_error` is fixed.

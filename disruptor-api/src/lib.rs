@@ -1,13 +1,14 @@
 //! The types that `disruptor serve` and its clients exchange. The server, `disruptor-client` and the CLI all
 //! use these, and both libraries re-export this crate as `api`.
 //!
-//! The types can grow, in both directions:
+//! The types can be extended without breaking older programs, clients or servers:
 //!
 //! - **In Rust**, structs and enums are `#[non_exhaustive]`. Construct a struct with its `new`, or with
 //!   [`build!`].
 //! - **In a response**, unknown fields are ignored, and an unknown name reads as the variant `Unknown`. A
 //!   field that is added needs `#[serde(default)]`, because older servers don't send it.
-//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored.
+//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored. Some
+//!   keys have a newer name than their field, such as `max_backoff`. Both are read; the field's is written.
 
 #![forbid(unsafe_code)]
 
@@ -20,6 +21,8 @@ mod error;
 mod events;
 mod history;
 mod inputs;
+#[doc(hidden)]
+pub mod renamed;
 mod secret;
 mod stages;
 mod status;
@@ -40,8 +43,8 @@ pub use status::*;
 pub use topology::*;
 pub use units::*;
 
-/// Constructs a `#[non_exhaustive]` struct with the syntax of a struct literal. Fields that you leave out are
-/// those of `..base`, or else of the type's `Default`.
+/// Constructs a `#[non_exhaustive]` struct with the syntax of a struct literal. Omitted fields come from
+/// `..base`, or else from the type's `Default`.
 ///
 /// ```
 /// use disruptor_api::{HttpStage, RouteStage, build};

@@ -32,7 +32,7 @@ impl Secret {
 /// # Errors
 /// As [`serde_json::to_value`].
 pub fn with_secrets(value: &impl Serialize) -> serde_json::Result<Value> {
-    /// Hides secrets again, also after a panic.
+    /// Hides secrets again on drop, so that a panic can't leave them revealed.
     struct Restore(bool);
 
     impl Drop for Restore {

@@ -20,38 +20,41 @@ pub enum StageDefinition {
     /// Lets an event pass if this jq filter returns something other than `false` and `null`.
     #[cfg_attr(feature = "utoipa", schema(example = ".amount > 0"))]
     Filter(String),
-    /// Changes events with this jq filter, for the stages behind it. An event without a result doesn't pass.
+    /// Transforms events with this jq filter; downstream stages see the result. An event without a result is
+    /// dropped.
     #[cfg_attr(feature = "utoipa", schema(example = "del(.card)"))]
     Map(String),
-    /// Writes events to files, a line of JSON for each.
+    /// Writes events to files, as one line of JSON each.
     File(FileStage),
-    /// Sends events to a web address.
+    /// Posts events to a URL (a webhook).
     Http(HttpStage),
     /// Publishes events to NATS.
     Nats(NatsStage),
     /// Publishes events to another pipeline of the server.
     Route(RouteStage),
-    /// Gives events to a program, which answers each with a line.
+    /// Pipes events through a program, which responds to each with a line.
     Exec(ExecStage),
-    /// A kind of stage that the server has of its own, by its name.
+    /// A custom stage that the embedding program has registered under this name.
+    #[serde(alias = "custom")]
     Own(String),
 }
 
-/// Writes events to files, a line of JSON for each.
+/// Writes events to files, as one line of JSON each.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct FileStage {
-    /// The directory. The operator must have allowed it. The default is a directory of the pipeline.
+    /// The output directory, which `allow.directories` must permit. The default is inside the pipeline's data
+    /// directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "/srv/archive/orders"))]
     pub directory: Option<String>,
-    /// The size at which a new file begins. The default is 64 MiB.
+    /// The size at which a new file is started. The default is 64 MiB.
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "64 MiB"))]
     pub rotate: ByteSize,
-    /// The number of files that are kept. By default all are.
+    /// The number of files to keep. By default all are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
 }
@@ -62,37 +65,37 @@ impl Default for FileStage {
     }
 }
 
-/// Sends events to a web address with POST.
+/// Posts events to a URL (a webhook).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct HttpStage {
-    /// The address. The operator must have allowed it.
+    /// The URL, whose host `allow.targets` must permit.
     #[cfg_attr(feature = "utoipa", schema(example = "https://hooks.example.com/orders"))]
     pub url: String,
     /// Headers to send, such as `authorization`. Their values are never shown.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "utoipa", schema(value_type = BTreeMap<String, String>))]
     pub headers: BTreeMap<String, Secret>,
-    /// The most events in a request. With 1, which is the default, the request is the event's data. With
-    /// more, it has a line of JSON for each event.
+    /// The maximum number of events per request. With 1, the default, the body is the event's data. With
+    /// more, the body has one line of JSON per event.
     #[serde(default = "one")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,
-    /// How long a request may take. The default is 10 s.
+    /// The timeout of a request. The default is 10 s.
     #[serde(default = "ten_seconds")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
-    /// How often an event is sent before it becomes a dead letter. The default is 10. Only answers count:
-    /// while the target can't be reached, the stage waits.
+    /// The number of attempts before an event becomes a dead letter. The default is 10. Only attempts that
+    /// get a response count: while the target is unreachable, the stage keeps retrying.
     #[serde(default = "ten")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, default = 10))]
     pub attempts: u32,
-    /// The longest pause between two attempts. The first is 100 ms, and each is twice as long as the one
-    /// before. The default is 1 min.
-    #[serde(default = "one_minute")]
+    /// The maximum delay between attempts. The backoff starts at 100 ms and doubles each time. The default is
+    /// 1 min.
+    #[serde(alias = "max_backoff", default = "one_minute")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "1 min"))]
     pub longest_pause: TimeSpan,
 }
@@ -112,33 +115,33 @@ impl HttpStage {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NatsStage {
-    /// The server: `nats://HOST:PORT`, or `tls://HOST:PORT`. The operator must have allowed it.
+    /// The NATS server: `nats://HOST:PORT` or `tls://HOST:PORT`. `allow.targets` must permit it.
     #[cfg_attr(feature = "utoipa", schema(example = "nats://127.0.0.1:4222"))]
     pub url: String,
     /// The subject.
     #[cfg_attr(feature = "utoipa", schema(example = "orders.new"))]
     pub subject: String,
-    /// Whether a stream of JetStream takes the messages. It then acknowledges each, and leaves out those that
-    /// come again after a crash.
+    /// Whether to publish to a JetStream stream, which acknowledges each message and drops the duplicates
+    /// that are sent after a crash.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub jetstream: bool,
-    /// The token, if the server wants one. It is never shown.
+    /// The token, if the server requires one. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub token: Option<Secret>,
-    /// The name of the user, if the server wants one.
+    /// The user name, if the server requires one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The user's password. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub password: Option<Secret>,
-    /// The most messages that are sent before the stage waits for the server. The default is 256.
+    /// The maximum number of messages sent before the stage waits for confirmation. The default is 256.
     #[serde(default = "many")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 256))]
     pub batch: u32,
-    /// How long the server may take to connect, and to confirm messages. The default is 10 s.
+    /// The timeout for connecting and for confirming messages. The default is 10 s.
     #[serde(default = "ten_seconds")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
@@ -152,15 +155,15 @@ impl NatsStage {
     }
 }
 
-/// Publishes events to other pipelines of the server. Each event arrives once, also after a crash.
+/// Publishes events to other pipelines of the server. Each event arrives exactly once, even after a crash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct RouteStage {
-    /// The pipeline that gets the events. With `cases`, it gets those that fit none; without it, they stay
-    /// here.
+    /// The destination pipeline. With `cases`, it is the fallback for events that match no case; without a
+    /// fallback, those events aren't routed.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "large-orders"))]
     pub to: Option<String>,
@@ -177,34 +180,35 @@ pub struct RouteStage {
     pub cases: BTreeMap<String, String>,
 }
 
-/// Gives events to a program. It reads a line for each event from its standard input, and answers with a line
-/// on its standard output.
+/// Pipes events through a program. The program reads one line per event from its standard input, and responds
+/// with one line on its standard output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ExecStage {
-    /// The name under which the operator allows the program: a key of `allow.programs`.
+    /// The name of the program: a key of `allow.programs`.
     #[cfg_attr(feature = "utoipa", schema(example = "score"))]
     pub program: String,
-    /// The pipeline that gets the answers.
+    /// The pipeline to which the responses are published.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "scores"))]
     pub to: Option<String>,
-    /// Whether lines have the event's sequence, time and key around the data.
+    /// Whether each line wraps the data in an envelope with the event's sequence, time and key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub envelope: bool,
-    /// The most events that the program gets before it has answered. The default is 1.
+    /// The maximum number of events sent to the program before it has responded. The default is 1.
     #[serde(default = "one")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,
-    /// How long the program may take for an answer. It is then started again. The default is 10 s.
+    /// The timeout for a response, after which the program is restarted. The default is 10 s.
     #[serde(default = "ten_seconds")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
-    /// How often an event may end the program before it becomes a dead letter. The default is 5.
+    /// How many times the program may exit or time out on an event before that event becomes a dead letter.
+    /// The default is 5.
     #[serde(default = "five")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, default = 5))]
     pub attempts: u32,

@@ -15,7 +15,7 @@ use crate::inputs::InputStatus;
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Version {
-    /// The version of the program.
+    /// The version of the server software.
     #[cfg_attr(feature = "utoipa", schema(example = "0.1.0"))]
     pub version: String,
     /// The version of the API.
@@ -23,31 +23,31 @@ pub struct Version {
     pub api: String,
 }
 
-/// Whether the server works.
+/// The health of the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Health {
-    /// Whether all pipelines take events.
+    /// Whether all pipelines accept events.
     pub healthy: bool,
-    /// Why some don't, by name.
+    /// The reason for each pipeline that doesn't, by name.
     pub problems: BTreeMap<String, String>,
-    /// The level of the worst alert. It doesn't decide the status code: a failing stage is no reason to send
+    /// The level of the worst alert. It doesn't affect the HTTP status: a failing stage is no reason to send
     /// events elsewhere.
     #[serde(default)]
     pub status: HealthStatus,
 }
 
-/// Everything that a server observes, at one moment.
+/// A snapshot of everything that a server observes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Overview {
     /// The level of the worst alert.
     pub status: HealthStatus,
-    /// What is wrong, the worst first.
+    /// The active alerts, the most severe first.
     pub alerts: Vec<Alert>,
-    /// The served pipelines, also those that can't be opened, and those of the embedding program.
+    /// The served pipelines, including any that can't be opened, and the pipelines of the embedding program.
     pub pipelines: Vec<PipelineStatus>,
 }
 
@@ -114,12 +114,12 @@ pub struct PipelineStatus {
     pub state: PipelineState,
     /// The number of committed events, including those that retention has removed.
     pub events: u64,
-    /// The stages, each after those that it waits for.
+    /// The stages, upstream first.
     pub stages: Vec<StageStatus>,
-    /// What the pipeline reads by itself.
+    /// The pipeline's inputs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputStatus>,
-    /// Why the pipeline accepts no events, if that is so.
+    /// Why the pipeline isn't accepting events. Absent if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -151,7 +151,7 @@ pub struct StageStatus {
     pub name: String,
     /// The kind of the stage, such as `filter` or `http`.
     pub kind: String,
-    /// Its direct upstream stages. A served pipeline has them in its topology instead.
+    /// Its direct upstream stages. For a served pipeline, see its topology instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
     /// The stage has handled every event below this sequence.
@@ -165,7 +165,7 @@ pub struct StageStatus {
     pub handled: u64,
     /// The number of events that it withheld from downstream stages since the pipeline started.
     pub withheld: u64,
-    /// The number of events that it gave up on since the pipeline started. They are dead letters.
+    /// The number of events that it has dead-lettered since the pipeline started.
     pub failed: u64,
     /// What became of each event before `position`.
     #[serde(default)]
@@ -173,7 +173,7 @@ pub struct StageStatus {
     /// The reason for its last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// How long its last events took, from their publication until it had handled them, in seconds.
+    /// The latency of its most recent events in seconds, from publishing until it had handled them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// How long it has been handling its current event, in seconds. A long time means that it is stuck.

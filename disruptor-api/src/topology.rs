@@ -13,17 +13,17 @@ pub struct Topology {
     /// The order in the arrow language.
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: String,
-    /// The stages, each after those that it waits for.
+    /// The stages, upstream first.
     pub stages: Vec<TopologyStage>,
     /// A drawing for a terminal.
     pub text: String,
     /// A Mermaid flowchart.
     pub mermaid: String,
-    /// A graph in Graphviz' language.
+    /// A graph in Graphviz's DOT language.
     pub dot: String,
 }
 
-/// A stage and its place.
+/// A stage and its dependencies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 pub struct TopologyStage {
@@ -31,13 +31,13 @@ pub struct TopologyStage {
     pub name: String,
     /// The kind of the stage, such as `filter`.
     pub kind: String,
-    /// The stages that it waits for directly.
+    /// Its direct upstream stages.
     pub after: Vec<String>,
 }
 
 impl Topology {
-    /// Draws the stages as SVG: a column for each step, and an arrow from each stage to those that wait for
-    /// it.
+    /// Draws the stages as SVG: a column for each step, and an arrow from each stage to its downstream
+    /// stages.
     #[must_use]
     pub fn svg(&self) -> String {
         const WIDTH: usize = 150;
@@ -74,7 +74,7 @@ impl Topology {
                 let (left, right) = (x(from.0) + WIDTH, x(place.0));
                 let (start, end) = (y(from) + HEIGHT / 2, y(*place) + HEIGHT / 2);
                 let (bend, until) = (left + GAP / 2, right - GAP / 2);
-                // Writing to a text never fails.
+                // Writing to a `String` never fails.
                 let _ = writeln!(
                     svg,
                     "<path d=\"M{left} {start}C{bend} {start} {until} {end} {right} {end}\" fill=\"none\" \
@@ -101,7 +101,7 @@ impl Topology {
     }
 }
 
-/// Escapes a text for XML.
+/// Escapes a string for XML.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

@@ -15,11 +15,11 @@ pub struct TimeSpan(pub Duration);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
-/// Cores of the machine: `"0-3,8"`, `2` or `[2, 3]`.
+/// A list of CPU cores: `"0-3,8"`, `2` or `[2, 3]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoreList(pub Vec<usize>);
 
-/// Cores for threads that have none of their own: `"auto"`, or a list.
+/// The cores for threads that aren't pinned individually: `"auto"`, or a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cores {
     /// The engine chooses them.
@@ -28,20 +28,20 @@ pub enum Cores {
     List(CoreList),
 }
 
-/// Which events are kept: `"all"`, those of a time such as `"7 days"`, or a size such as `"10 GiB"`.
+/// Which events are kept: `"all"`, a maximum age such as `"7 days"`, or a maximum size such as `"10 GiB"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retention {
     /// All events.
     #[default]
     All,
-    /// The events of this last period.
+    /// Events up to this age.
     Age(Duration),
-    /// The last events, up to this number of bytes.
+    /// The most recent events, up to this number of bytes.
     Size(u64),
 }
 
-/// Names of a unit with its size in the smallest one. Values are written with the first name.
+/// The names of a unit, and its size in the smallest unit. Values are printed with the first name.
 type Unit = (&'static [&'static str], u64);
 
 const TIMES: &[Unit] = &[
@@ -50,7 +50,7 @@ const TIMES: &[Unit] = &[
     (&["min", "m", "mins", "minute", "minutes"], 60_000_000_000),
     (&["s", "sec", "secs", "second", "seconds"], 1_000_000_000),
     (&["ms", "msec", "millisecond", "milliseconds"], 1_000_000),
-    // The two signs look alike: one is the Greek letter, the other the sign for micro.
+    // The first two names look alike: one has the micro sign, the other the Greek letter mu.
     (&["µs", "μs", "us", "usec", "microsecond", "microseconds"], 1_000),
     (&["ns", "nsec", "nanosecond", "nanoseconds"], 1),
 ];
@@ -72,10 +72,10 @@ const SIZES_HELP: &str = "the units are B, KiB, MiB, GiB and TiB, or kB, MB, GB 
                           as in \"64 MiB\"";
 const CORES_HELP: &str = "write cores as in \"0-3,8\"";
 
-/// The most cores that a list can have. Linux supports fewer.
+/// The maximum number of cores in a list. Linux supports fewer.
 const MAX_CORES: usize = 1 << 16;
 
-/// Adds up numbers with units. Returns what is wrong otherwise.
+/// Parses a sum of numbers with units, such as `1 h 30 min`, or returns an error message.
 fn parse(text: &str, units: &[Unit], what: &str, help: &str) -> Result<u64, String> {
     let wrong = |problem: String| Err(format!("{problem}\nhelp: {help}"));
     let mut rest = text.trim();
@@ -119,7 +119,7 @@ fn parse(text: &str, units: &[Unit], what: &str, help: &str) -> Result<u64, Stri
     Ok(total as u64)
 }
 
-/// Sizes are also understood in other cases, as in `mib`. For times, `M` could mean months.
+/// Size units are case-insensitive, as in `mib`. Time units aren't, because `M` could mean months.
 fn equal(known: &str, name: &str) -> bool {
     name.len() > 1 && known.eq_ignore_ascii_case(name)
 }
@@ -217,7 +217,7 @@ impl FromStr for Retention {
             (Ok(TimeSpan(time)), _) if !is_number => Ok(Self::Age(time)),
             (_, Ok(ByteSize(size))) if !is_number => Ok(Self::Size(size)),
             _ => Err(format!(
-                "{text:?} says neither a time nor a size\nhelp: write \"all\", a time such as \"7 days\", \
+                "{text:?} is neither a duration nor a size\nhelp: write \"all\", a time such as \"7 days\", \
                  or a size such as \"10 GiB\""
             )),
         }
@@ -279,7 +279,7 @@ as_text!(CoreList, {
     "type": ["string", "integer", "array"],
     "minimum": 0,
     "items": {"type": "integer", "minimum": 0},
-    "description": "Cores of the machine, in the format of Linux.",
+    "description": "CPU cores, in Linux's list format.",
     "examples": ["0-3,8"],
 });
 
@@ -287,7 +287,7 @@ as_text!(Cores, {
     "type": ["string", "integer", "array"],
     "minimum": 0,
     "items": {"type": "integer", "minimum": 0},
-    "description": "`auto`, or cores in the format of Linux.",
+    "description": "`auto`, or CPU cores in Linux's list format.",
     "examples": ["auto", "2-5"],
 });
 as_text!(Retention, {
@@ -375,7 +375,7 @@ impl<'de> Deserialize<'de> for Cores {
     }
 }
 
-/// Reads a number or a list of numbers as the text that it means.
+/// Deserializes a list of cores as a string, converting a number or an array of numbers.
 fn text_of_cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     struct Words;
 

@@ -34,7 +34,7 @@ impl Client {
         Self::builder(url).build()
     }
 
-    /// Returns the settings of a client, to change them first.
+    /// Returns a builder, to configure the client before creating it.
     pub fn builder(url: impl AsRef<str>) -> Builder {
         Builder(Settings {
             url: url.as_ref().to_owned(),
@@ -49,46 +49,49 @@ impl Client {
 }
 
 impl Builder {
-    /// Sets the token. It is sent to the server and to other servers of the cluster that it names.
+    /// Sets the token. It is sent to the server, and to any other server of the cluster to which that one
+    /// redirects.
     pub fn token(self, token: impl Into<String>) -> Self {
         Self(Settings { token: Some(token.into()), ..self.0 })
     }
 
-    /// Trusts only the certificates in this PEM file, for a server with a certificate of your own.
+    /// Trusts only the certificates in this PEM file, for a server with a self-signed certificate or a
+    /// private CA.
     pub fn ca(self, file: impl AsRef<Path>) -> Self {
         Self(Settings { ca: Some(file.as_ref().to_owned()), ..self.0 })
     }
 
-    /// Sets how long the client waits while nothing arrives. The default is 30 seconds. A transfer that makes
-    /// progress may take longer.
+    /// Sets the idle timeout: how long the client waits while no data arrives. The default is 30 seconds. A
+    /// transfer that makes progress may take longer.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self(Settings { timeout, ..self.0 })
     }
 
-    /// Sets how long a request is retried while the server is away or busy. The default is 30 seconds; with
-    /// zero, the first failure is returned.
+    /// Sets how long a request is retried while the server is unreachable or busy. The default is 30 seconds;
+    /// with zero, the first failure is returned.
     ///
-    /// Only what can't take effect twice is retried. Requests that publish therefore get a key of their own.
+    /// Only requests that can't take effect twice are retried, so each publish request gets an idempotency
+    /// key.
     pub fn retry_for(self, time: Duration) -> Self {
         Self(Settings { retry_for: time, ..self.0 })
     }
 
-    /// Sets whether requests that publish get a key if they have no [id](crate::Message::id). The default is
-    /// `true`. The key is stored with each event, as its `id`. Without it, a request whose response was lost
-    /// isn't retried.
+    /// Sets whether to generate an idempotency key for publish requests that have no
+    /// [id](crate::Message::id). The default is `true`. The key is stored with each event, as its `id`.
+    /// Without a key, a request whose response was lost isn't retried.
     pub fn keys(self, wanted: bool) -> Self {
         Self(Settings { makes_keys: wanted, ..self.0 })
     }
 
-    /// Calls a function with the reason before the client waits to retry a request.
+    /// Sets a callback that receives the error each time the client waits to retry a request.
     pub fn on_wait(self, call: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         Self(Settings { on_wait: Some(Arc::new(call)), ..self.0 })
     }
 
-    /// Creates the client. It connects with the first call.
+    /// Creates the client. It connects on the first call.
     ///
     /// # Errors
-    /// Returns [`Error::Settings`] if the address or the certificates can't be used.
+    /// Returns [`Error::Settings`] if the URL or the certificates are invalid.
     pub fn build(self) -> Result<Client, Error> {
         Ok(Client { http: Arc::new(Http::new(self.0)?) })
     }

@@ -1,4 +1,4 @@
-//! What concerns the server as a whole.
+//! Calls that concern the whole server.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::http::{Call, Http};
 
 /// A client of one server. Clones share its connections.
 ///
-/// Each call returns an [`Error`] if the server is unreachable or refuses the request.
+/// Each call returns an [`Error`] if the server is unreachable or rejects the request.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) http: Arc<Http>,
@@ -33,20 +33,21 @@ impl Client {
     /// Creates a pipeline. If it exists with the same definition, this changes nothing.
     ///
     /// # Errors
-    /// [`Error::Refused`] with all errors of the definition, or if the pipeline has another one.
+    /// [`Error::Refused`] with all errors in the definition, or if the pipeline exists with a different
+    /// definition.
     pub fn create(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
         self.create_from(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
-    /// Does what [`create`](Self::create) does, with a definition in TOML, YAML or JSON.
+    /// Like [`create`](Self::create), but takes a definition in TOML, YAML or JSON.
     pub fn create_from(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
         self.http
-            .json(&Call::new("POST /api/v1/disruptor", &[]).body("text/plain", text.as_ref()).repeatable())
+            .json(&Call::new("POST /api/v1/disruptor", &[]).body("text/plain", text.as_ref()).idempotent())
     }
 
     /// Returns the errors of a definition in TOML, YAML or JSON, without creating a pipeline.
     pub fn validate(&self, text: impl AsRef<[u8]>) -> Result<Vec<Problem>, Error> {
-        let call = Call::new("POST /api/v1/validate", &[]).body("text/plain", text.as_ref()).repeatable();
+        let call = Call::new("POST /api/v1/validate", &[]).body("text/plain", text.as_ref()).idempotent();
         self.http.json::<Validity>(&call).map(|validity| validity.problems)
     }
 
@@ -60,7 +61,7 @@ impl Client {
         self.http.json(&Call::new("GET /api/v1/agents", &[]))
     }
 
-    /// Restarts an agent with all its workers, once it has handled the messages that it has.
+    /// Restarts an agent with all its workers, once it has handled the messages that it has already received.
     pub fn restart_agent(&self, name: &str) -> Result<(), Error> {
         self.http.fetch(&Call::new("POST /api/v1/agents/{agent}/restart", &[name])).map(drop)
     }

@@ -32,7 +32,7 @@ impl Pipeline {
     }
 
     /// Resumes a pipeline from this server's replica, after it has stopped because too few replicas are left
-    /// or because they differ. Events that only other replicas have leave the pipeline.
+    /// or because they have diverged. Events that exist only on other replicas are removed from the pipeline.
     pub fn resolve(&self) -> Result<ClusterDetails, Error> {
         self.client.http.json(&self.call("POST /api/v1/cluster/pipelines/{pipeline}/resolve"))
     }

@@ -1,4 +1,4 @@
-//! The events that stages gave up on.
+//! Dead letters: the events that stages failed to handle.
 
 use std::collections::VecDeque;
 
@@ -10,18 +10,18 @@ use crate::http::Call;
 use crate::pipeline::Pipeline;
 
 impl Pipeline {
-    /// Returns the events that stages gave up on.
+    /// Returns the pipeline's dead letters.
     pub fn dead_letters(&self) -> DeadLetters {
         let (pipeline, ready) = (self.clone(), VecDeque::new());
         DeadLetters { pipeline, from: 0, stage: None, with_done: false, ready, has_ended: false }
     }
 
-    /// Publishes a dead letter's event again. However often you call this, it is published once.
+    /// Republishes a dead letter's event. This is idempotent: the event is republished only once.
     pub fn resend(&self, number: u64) -> Result<Published, Error> {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number))
     }
 
-    /// Does what [`resend`](Self::resend) does, with other data.
+    /// Like [`resend`](Self::resend), but replaces the event's data.
     pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published, Error> {
         let data = serde_json::to_vec(data).map_err(Error::data)?;
         let call = self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number);
@@ -37,7 +37,7 @@ impl Pipeline {
     }
 
     fn letter<'a>(&self, route: &'static str, number: u64) -> Call<'a> {
-        Call::new(route, &[&self.name, &number.to_string()]).repeatable()
+        Call::new(route, &[&self.name, &number.to_string()]).idempotent()
     }
 }
 
@@ -53,19 +53,19 @@ pub struct DeadLetters {
 }
 
 impl DeadLetters {
-    /// Begins with this number.
+    /// Starts at this number.
     #[must_use]
     pub fn from(self, number: u64) -> Self {
         Self { from: number, ..self }
     }
 
-    /// Returns only those of this stage.
+    /// Returns only the dead letters of this stage.
     #[must_use]
     pub fn stage(self, stage: impl Into<String>) -> Self {
         Self { stage: Some(stage.into()), ..self }
     }
 
-    /// Also returns those that were resent or dismissed.
+    /// Includes dead letters that were resent or dismissed.
     #[must_use]
     pub fn with_done(self) -> Self {
         Self { with_done: true, ..self }

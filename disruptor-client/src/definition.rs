@@ -25,7 +25,7 @@ use serde_json::{Map, Value, json};
 pub struct Definition(Map<String, Value>);
 
 impl Definition {
-    /// Begins the definition of a pipeline with this name: 1 to 100 ASCII letters, digits, `-` and `_`.
+    /// Starts the definition of a pipeline with this name: 1 to 100 ASCII letters, digits, `-` and `_`.
     pub fn new(name: impl Into<String>) -> Self {
         Self::default().set("name", name.into())
     }
@@ -46,7 +46,7 @@ impl Definition {
         self.add("inputs", name.into(), to_json(&input))
     }
 
-    /// Sets the number of events that can wait for the disk, a power of two.
+    /// Sets the number of slots in the ring, a power of two.
     pub fn size(self, events: usize) -> Self {
         self.set("size", events)
     }
@@ -66,12 +66,12 @@ impl Definition {
         self.set("retention", retention.into())
     }
 
-    /// Sets the largest size of an event, such as `1 MiB`.
+    /// Sets the maximum size of an event, such as `1 MiB`.
     pub fn max_event(self, size: impl Into<String>) -> Self {
         self.set("max_event", size.into())
     }
 
-    /// Sets whether the servers of a cluster have replicas: `local`, `async` or `quorum`.
+    /// Sets how the pipeline is replicated in a cluster: `local` (not at all), `async` or `quorum`.
     pub fn consistency(self, consistency: impl Into<String>) -> Self {
         self.set("consistency", consistency.into())
     }
@@ -131,7 +131,7 @@ impl Stage {
         Self::other("filter", filter)
     }
 
-    /// Changes events with this jq filter, for the stages after it.
+    /// Transforms events with this jq filter; downstream stages see the result.
     #[must_use]
     pub fn map(filter: &str) -> Self {
         Self::other("map", filter)

@@ -1,4 +1,4 @@
-//! Errors: what is wrong, what to do about it, and whether to try again.
+//! Errors: what is wrong, what to do about it, and whether to retry.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use disruptor_api::{Code, Refusal};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// The address or the certificates can't be used.
+    /// The URL or the certificates are invalid.
     Settings {
         /// What is wrong.
         text: String,
@@ -18,29 +18,29 @@ pub enum Error {
     },
     /// The server can't be reached, or the connection has broken.
     Unreachable {
-        /// The server's address.
+        /// The server's URL.
         url: String,
-        /// The system's error.
+        /// The underlying error.
         reason: String,
-        /// Whether the server may have got the request.
+        /// Whether the server may have received the request.
         was_sent: bool,
-        /// The number of events of this call that are stored nevertheless.
+        /// The number of events that this call stored before the error.
         stored: u64,
     },
-    /// The server has refused the request.
+    /// The server has rejected the request.
     Refused(Box<Refusal>),
-    /// The response isn't that of `disruptor serve`, or doesn't fit the type that was asked for.
+    /// The response doesn't come from `disruptor serve`, or doesn't match the requested type.
     Answer {
-        /// The server's address.
+        /// The server's URL.
         url: String,
         /// What is wrong.
         reason: String,
     },
-    /// An event can't be written as JSON.
+    /// An event can't be serialized as JSON.
     Data {
         /// What is wrong.
         reason: String,
-        /// The number of events of this call that are stored nevertheless.
+        /// The number of events that this call stored before the error.
         stored: u64,
     },
 }
@@ -51,7 +51,7 @@ pub enum Error {
 pub enum ConnectionFault {
     /// Its certificate isn't trusted.
     Certificate,
-    /// It doesn't speak HTTP, as when it expects TLS.
+    /// It doesn't speak plain HTTP, for example because it expects TLS.
     Protocol,
     /// The connection was refused, broke, or timed out.
     Network,
@@ -62,8 +62,8 @@ impl Error {
         Self::Data { reason: error.to_string(), stored: 0 }
     }
 
-    /// Returns the server's code for the error, if the server has refused the request. If the server sent no
-    /// code, or one that this version doesn't know, this is the general code of the status.
+    /// Returns the server's error code, if the server has rejected the request. If the code is missing or
+    /// unknown to this version, returns the general code for the HTTP status.
     #[must_use]
     pub fn code(&self) -> Option<Code> {
         match self {
@@ -75,7 +75,7 @@ impl Error {
     /// Returns why the server is unreachable, if it is.
     #[must_use]
     pub fn connection_fault(&self) -> Option<ConnectionFault> {
-        // The released variant has only the message of ureq or rustls.
+        // The released variant only has the message from ureq or rustls, so the cause is derived from that.
         let Self::Unreachable { reason, .. } = self else { return None };
         Some(match reason {
             _ if reason.contains("certificate") => ConnectionFault::Certificate,
@@ -102,7 +102,9 @@ impl Error {
         match self {
             Self::Settings { help, .. } => Some(help),
             Self::Unreachable { .. } => self.connection_fault().map(|fault| match fault {
-                ConnectionFault::Certificate => "for a private certificate, name the file of its authority",
+                ConnectionFault::Certificate => {
+                    "for a private certificate, pass the file with its CA certificate"
+                }
                 ConnectionFault::Protocol => "a server with TLS needs a URL with `https://`",
                 ConnectionFault::Network => "start a server with `disruptor serve`, or check the URL",
             }),
@@ -112,7 +114,7 @@ impl Error {
         }
     }
 
-    /// Returns the HTTP status, if the server has refused the request.
+    /// Returns the HTTP status, if the server has rejected the request.
     #[must_use]
     pub fn status(&self) -> Option<u16> {
         match self {
@@ -121,7 +123,7 @@ impl Error {
         }
     }
 
-    /// Returns the number of events that are stored nevertheless. Don't publish them again.
+    /// Returns the number of events that were stored before the error. Don't publish them again.
     #[must_use]
     pub fn stored(&self) -> u64 {
         match self {
@@ -131,7 +133,7 @@ impl Error {
         }
     }
 
-    /// Says that earlier requests of the same call have stored this number of events.
+    /// Adds the number of events that earlier requests of the same call have stored.
     pub(crate) fn after(mut self, events: u64) -> Self {
         match &mut self {
             Self::Refused(refusal) if events > 0 => *refusal.stored.get_or_insert(0) += events,
@@ -141,8 +143,8 @@ impl Error {
         self
     }
 
-    /// Says that this number of lines comes before the text of the request, so that the error names the line
-    /// of the whole.
+    /// Shifts the error's line number by the lines that earlier requests sent, so that it refers to the whole
+    /// input.
     #[must_use]
     pub fn after_lines(mut self, lines: u64) -> Self {
         if let Self::Refused(refusal) = &mut self
@@ -171,7 +173,7 @@ impl Error {
     pub(crate) fn is_without_effect(&self) -> bool {
         match self {
             Self::Unreachable { was_sent, .. } => !was_sent,
-            // Other statuses come from a proxy, which may have passed the request on.
+            // These gateway statuses come from a proxy, which may have forwarded the request.
             Self::Refused(refusal) => !matches!(refusal.status, 502 | 504),
             _ => false,
         }

@@ -17,27 +17,27 @@ use ureq::{Agent, Body, BodyReader, Proxy, Timeout};
 
 use crate::error::Error;
 
-/// What addresses contain as it is.
+/// The characters that are percent-encoded in URLs.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// The time to reach the server.
-const CONNECT: Duration = Duration::from_secs(5);
+/// The timeout for connecting to the server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most redirects of a request.
-const REDIRECTS: usize = 5;
+/// The maximum number of redirects per request.
+const MAX_REDIRECTS: usize = 5;
 
-/// The connections that are kept open. Each thread that calls at the same time needs one.
-const CONNECTIONS: usize = 256;
+/// The size of the connection pool. Each concurrent caller needs a connection.
+const MAX_IDLE_CONNECTIONS: usize = 256;
 
 /// Sends requests to a server.
 pub(crate) struct Http {
     agent: Agent,
     pub(crate) settings: Settings,
-    /// Where the server has sent requests that change something: to the leader of its cluster.
+    /// The cluster leader to which the server last redirected a write request.
     leader: Mutex<Option<String>>,
 }
 
-/// A function that is called before the client waits for the server.
+/// A callback that runs before the client waits to retry.
 type OnWait = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// What a [`Builder`](crate::Builder) sets.
@@ -59,8 +59,8 @@ pub(crate) struct Call<'a> {
     path: String,
     pub(crate) headers: Vec<(&'static str, &'a str)>,
     pub(crate) body: &'a [u8],
-    /// Whether it has the same effect when it is sent twice.
-    pub(crate) is_repeatable: bool,
+    /// Whether the request is idempotent.
+    pub(crate) is_idempotent: bool,
     /// How long the server may take beyond the timeout.
     pub(crate) extra_time: Duration,
 }
@@ -83,8 +83,8 @@ impl<'a> Call<'a> {
     }
 
     pub(crate) fn raw(method: &'static str, path: String) -> Self {
-        let is_repeatable = method != "POST";
-        Self { method, path, headers: vec![], body: b"", is_repeatable, extra_time: Duration::ZERO }
+        let is_idempotent = method != "POST";
+        Self { method, path, headers: vec![], body: b"", is_idempotent, extra_time: Duration::ZERO }
     }
 
     /// Appends the parameters that have a value.
@@ -97,8 +97,8 @@ impl<'a> Call<'a> {
         self
     }
 
-    pub(crate) fn repeatable(self) -> Self {
-        Self { is_repeatable: true, ..self }
+    pub(crate) fn idempotent(self) -> Self {
+        Self { is_idempotent: true, ..self }
     }
 
     pub(crate) fn body(mut self, media: &'a str, body: &'a [u8]) -> Self {
@@ -107,8 +107,8 @@ impl<'a> Call<'a> {
     }
 }
 
-/// An answer whose body is still to be read.
-pub(crate) type Answer = Response<Body>;
+/// A response whose body hasn't been read yet.
+pub(crate) type HttpResponse = Response<Body>;
 
 impl Http {
     pub(crate) fn new(mut settings: Settings) -> Result<Self, Error> {
@@ -132,13 +132,13 @@ impl Http {
             Some(file) => tls.root_certs(RootCerts::new_with_certs(&certificates(file)?)),
         };
         let config = Agent::config_builder()
-            // No proxy leads to this machine.
+            // Requests to this machine bypass any proxy.
             .proxy(if is_here { None } else { Proxy::try_from_env() })
             .http_status_as_error(false)
             .max_redirects(0)
-            .max_idle_connections(CONNECTIONS)
-            .max_idle_connections_per_host(CONNECTIONS)
-            .timeout_connect(Some(CONNECT))
+            .max_idle_connections(MAX_IDLE_CONNECTIONS)
+            .max_idle_connections_per_host(MAX_IDLE_CONNECTIONS)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(settings.timeout))
             .timeout_per_write(Some(settings.timeout))
             .user_agent(concat!("disruptor-client/", env!("CARGO_PKG_VERSION")))
@@ -147,39 +147,39 @@ impl Http {
     }
 
     /// Sends a request once.
-    pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<Answer, Error> {
+    pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
         self.check(self.attempt_unchecked(call)?)
     }
 
-    /// Sends a request to the server, and to the leader of its cluster if the server says so. Every status is
-    /// an answer.
-    pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<Answer, Error> {
+    /// Sends a request to the server, following redirects to the cluster's leader. Any HTTP status counts as
+    /// success.
+    pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        // A request about the cluster is meant for this very server, such as the one to promote.
+        // A cluster request is addressed to this particular server, such as the one to promote.
         let is_for_leader = call.method != "GET" && !call.path.starts_with("/api/v1/cluster");
         let known = if is_for_leader { leader().clone() } else { None };
         let was_known = known.is_some();
         let mut url = format!("{}{}", known.as_deref().unwrap_or(&self.settings.url), call.path);
-        for _ in 0..=REDIRECTS {
-            let answer = self.attempt_at(&url, call);
-            // There may be another leader, which only the configured server can name.
-            if was_known && answer.as_ref().map_or(true, |answer| answer.status().is_server_error()) {
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.attempt_at(&url, call);
+            // The leader may have changed, so ask the configured server again.
+            if was_known && response.as_ref().map_or(true, |response| response.status().is_server_error()) {
                 *leader() = None;
             }
-            let answer = answer?;
-            if !matches!(answer.status().as_u16(), 307 | 308) {
-                return Ok(answer);
+            let response = response?;
+            if !matches!(response.status().as_u16(), 307 | 308) {
+                return Ok(response);
             }
-            url = self.redirected(&url, &answer)?;
+            url = self.redirected(&url, &response)?;
             if let Some(base) = url.strip_suffix(&call.path).filter(|_| is_for_leader) {
                 *leader() = Some(base.to_owned());
             }
         }
         *leader() = None;
-        Err(self.wrong(format!("it redirects a request more than {REDIRECTS} times")))
+        Err(self.wrong(format!("it redirects a request more than {MAX_REDIRECTS} times")))
     }
 
-    fn attempt_at(&self, url: &str, call: &Call<'_>) -> Result<Answer, Error> {
+    fn attempt_at(&self, url: &str, call: &Call<'_>) -> Result<HttpResponse, Error> {
         let mut request = Request::builder().method(call.method).uri(url);
         for (name, value) in &call.headers {
             request = request.header(*name, *value);
@@ -189,22 +189,22 @@ impl Http {
         }
         let wrong = |error: ureq::http::Error| Error::Settings {
             text: format!("the request can't be sent: {error}"),
-            help: "a token or an id has characters that aren't ASCII, or line ends",
+            help: "a token or an id contains non-ASCII characters or line breaks",
         };
-        let patience = self.settings.timeout.saturating_add(call.extra_time);
+        let retries = self.settings.timeout.saturating_add(call.extra_time);
         let sent = if call.method == "GET" || call.method == "DELETE" {
             let request = request.body(()).map_err(wrong)?;
-            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(patience)).build())
+            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         } else {
             let request = request.body(call.body).map_err(wrong)?;
-            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(patience)).build())
+            self.agent.run(self.agent.configure_request(request).timeout_per_read(Some(retries)).build())
         };
         sent.map_err(|error| self.unreachable(&error))
     }
 
-    /// Returns the address to which an answer redirects.
-    fn redirected(&self, from: &str, answer: &Answer) -> Result<String, Error> {
-        let to = answer.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
+    /// Returns the URL to which a response redirects.
+    fn redirected(&self, from: &str, response: &HttpResponse) -> Result<String, Error> {
+        let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
         let (scheme, rest) = from.split_once("://").unwrap_or(("http", from));
         let to = match to {
             path if path.starts_with('/') && !path.starts_with("//") => {
@@ -212,24 +212,24 @@ impl Http {
             }
             to => to.to_owned(),
         };
-        // The token must not leave in clear.
+        // Never downgrade from HTTPS, which would expose the token.
         let is_safe = to.starts_with("https://") || to.starts_with("http://") && scheme == "http";
         if is_safe { Ok(to) } else { Err(self.wrong(format!("it redirects to `{}`", to.escape_debug()))) }
     }
 
-    /// Makes an error of every status from 300 on.
-    fn check(&self, mut answer: Answer) -> Result<Answer, Error> {
-        if answer.status().is_success() {
-            return Ok(answer);
+    /// Turns any status of 300 or above into an error.
+    fn check(&self, mut response: HttpResponse) -> Result<HttpResponse, Error> {
+        if response.status().is_success() {
+            return Ok(response);
         }
-        let text = self.text(&mut answer)?;
-        Err(self.refusal(&answer, &text))
+        let text = self.text(&mut response)?;
+        Err(self.refusal(&response, &text))
     }
 
-    /// Returns the error that an answer has.
-    pub(crate) fn refusal(&self, answer: &Answer, text: &str) -> Error {
-        let status = answer.status();
-        let retry = answer.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok()?.parse().ok());
+    /// Extracts the error from a response.
+    pub(crate) fn refusal(&self, response: &HttpResponse, text: &str) -> Error {
+        let status = response.status();
+        let retry = response.headers().get(RETRY_AFTER).and_then(|after| after.to_str().ok()?.parse().ok());
         let sent = serde_json::from_str(text).ok().filter(|refusal: &Refusal| refusal.status > 0);
         let mut refusal = sent.unwrap_or_else(|| {
             build!(Refusal {
@@ -245,9 +245,9 @@ impl Http {
         refusal.into()
     }
 
-    /// Reads an answer to its end.
-    pub(crate) fn text(&self, answer: &mut Answer) -> Result<String, Error> {
-        let read = answer.body_mut().with_config().limit(u64::MAX).read_to_string();
+    /// Reads a response to its end.
+    pub(crate) fn text(&self, response: &mut HttpResponse) -> Result<String, Error> {
+        let read = response.body_mut().with_config().limit(u64::MAX).read_to_string();
         read.map_err(|error| self.unreachable(&error))
     }
 
@@ -263,9 +263,9 @@ impl Http {
     fn unreachable(&self, error: &ureq::Error) -> Error {
         let reason = match error {
             ureq::Error::Io(error) => error.to_string(),
-            ureq::Error::HostNotFound => "there is no machine with this name".to_owned(),
+            ureq::Error::HostNotFound => "the host name can't be resolved".to_owned(),
             ureq::Error::Timeout(_) => {
-                format!("nothing came within {} seconds", self.settings.timeout.as_secs_f64())
+                format!("no response within {} seconds", self.settings.timeout.as_secs_f64())
             }
             other => other.to_string(),
         };
@@ -279,7 +279,7 @@ impl Http {
         Error::Unreachable { url: self.settings.url.clone(), reason, was_sent, stored: 0 }
     }
 
-    /// Returns the error of a connection that has broken in the middle of an answer.
+    /// Returns the error for a connection that broke in the middle of a response.
     pub(crate) fn broken(&self, error: &io::Error) -> Error {
         Error::Unreachable {
             url: self.settings.url.clone(),
@@ -296,9 +296,9 @@ impl fmt::Debug for Http {
     }
 }
 
-/// Returns the body of an answer, which may go on for any time.
-pub(crate) fn reader(answer: Answer) -> BodyReader<'static> {
-    answer.into_body().into_with_config().limit(u64::MAX).reader()
+/// Returns a reader for the body of a response, which may stream indefinitely.
+pub(crate) fn reader(response: HttpResponse) -> BodyReader<'static> {
+    response.into_body().into_with_config().limit(u64::MAX).reader()
 }
 
 fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, Error> {

@@ -31,14 +31,14 @@
 //!
 //! Each route of the API has a method. The types of requests and responses are in [`api`].
 //!
-//! - **Durable**: a method that publishes returns when the events are on the server's disk.
-//! - **Once**: requests that publish carry a key, so the client can retry them after a broken connection,
-//!   and the server stores their events only once.
+//! - **Durable**: a publish method returns once the events are on the server's disk.
+//! - **No duplicates**: publish requests carry an idempotency key, so the client can retry them after a
+//!   broken connection, and the server stores their events only once.
 //! - **No gap**: [`Read::follow`] resumes at the next sequence after a restart of the server.
 //! - **No endless wait**: see [`Builder::timeout`] and [`Builder::retry_for`].
 //!
 //! A [`Client`] is cheap to clone, and its clones share connections. All methods block; in an async program,
-//! call them on a thread for blocking work, such as that of `tokio::task::spawn_blocking`.
+//! call them through `tokio::task::spawn_blocking` or its equivalent.
 
 #![forbid(unsafe_code)]
 
@@ -70,7 +70,7 @@ pub use pipeline::Pipeline;
 pub use publish::Message;
 pub use read::{Events, Lines, Read};
 
-/// Compiles the programs of the guide.
+/// Compiles the examples in the guide as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/operating/scaling.md")]
 struct Scaling;

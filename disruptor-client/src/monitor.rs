@@ -8,7 +8,7 @@ use crate::http::Call;
 use crate::pipeline::Pipeline;
 
 impl Client {
-    /// Tells whether all pipelines accept events. This needs no token.
+    /// Reports whether all pipelines accept events. This needs no token.
     pub fn health(&self) -> Result<Health, Error> {
         self.read_health(&Call::new("GET /health", &[]))
     }
@@ -23,8 +23,7 @@ impl Client {
         self.http.json(&Call::new("GET /api/v1/alerts", &[]))
     }
 
-    /// Returns all pipelines, also those of an embedding program, with the alerts as they are under these
-    /// limits.
+    /// Returns all pipelines, including those of an embedding program, and the alerts under these thresholds.
     pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview, Error> {
         self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
             ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
@@ -33,12 +32,13 @@ impl Client {
         ]))
     }
 
-    /// Returns the metrics of all pipelines over the last hour or day, merged to at most `points` points.
+    /// Returns the metrics of all pipelines over the last hour or day, downsampled to at most `points`
+    /// points.
     pub fn history(&self, span: Span, points: Option<u64>) -> Result<ServerHistory, Error> {
         self.http.json(&history(Call::new("GET /api/v1/history", &[]), span, points))
     }
 
-    /// Reads a health, which comes with status 503 if something doesn't work.
+    /// Reads a health response, which has status 503 if something is unhealthy.
     fn read_health(&self, call: &Call<'_>) -> Result<Health, Error> {
         let attempt = || {
             let mut response = self.http.attempt_unchecked(call)?;
@@ -50,7 +50,7 @@ impl Client {
 }
 
 impl Pipeline {
-    /// Tells whether the pipeline accepts events and its stages run.
+    /// Reports whether the pipeline accepts events and its stages are running.
     pub fn health(&self) -> Result<Health, Error> {
         self.client.read_health(&self.call("GET /api/v1/disruptor/{pipeline}/health"))
     }
@@ -60,7 +60,7 @@ impl Pipeline {
         self.client.http.fetch(&self.call("GET /api/v1/disruptor/{pipeline}/metrics"))
     }
 
-    /// Returns the metrics of each stage over the last hour or day, merged to at most `points` points.
+    /// Returns the metrics of each stage over the last hour or day, downsampled to at most `points` points.
     pub fn history(&self, span: Span, points: Option<u64>) -> Result<PipelineHistory, Error> {
         self.client.http.json(&history(self.call("GET /api/v1/disruptor/{pipeline}/history"), span, points))
     }

@@ -7,7 +7,7 @@ use crate::definition::Definition;
 use crate::error::Error;
 use crate::http::Call;
 
-/// A pipeline on a server. Every method is a request, unless it returns something to set up first.
+/// A handle to a pipeline on a server. Each method sends a request, unless it returns a builder.
 #[derive(Clone, Debug)]
 pub struct Pipeline {
     pub(crate) client: Client,
@@ -15,7 +15,7 @@ pub struct Pipeline {
 }
 
 impl Client {
-    /// Returns a pipeline by its name, whether it exists or not.
+    /// Returns a handle to the pipeline with this name, without checking that it exists.
     #[must_use]
     pub fn pipeline(&self, name: impl Into<String>) -> Pipeline {
         Pipeline { client: self.clone(), name: name.into() }
@@ -34,8 +34,9 @@ impl Pipeline {
         self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}"))
     }
 
-    /// Returns the definition, to [`change`](Self::change) it. It keeps keys that this client doesn't know.
-    /// Its secrets are `***`, which the server refuses, so set stages with secrets again.
+    /// Returns the definition, so that you can edit it and pass it to [`change`](Self::change). Keys that
+    /// this client doesn't know are preserved. Secrets are masked as `***`, which the server rejects, so set
+    /// any stage with secrets again.
     pub fn definition(&self) -> Result<Definition, Error> {
         let definition = serde_json::from_value(self.get()?.definition);
         definition.map_err(|error| self.client.http.wrong(error.to_string()))
@@ -43,12 +44,12 @@ impl Pipeline {
 
     /// Starts its stages.
     pub fn start(&self) -> Result<PipelineStatus, Error> {
-        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/start").repeatable())
+        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/start").idempotent())
     }
 
     /// Stops its stages. Clients can still publish and read.
     pub fn stop(&self) -> Result<PipelineStatus, Error> {
-        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").repeatable())
+        self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").idempotent())
     }
 
     /// Changes the definition. The events stay, and stages with the same name resume at their positions.
@@ -59,7 +60,7 @@ impl Pipeline {
         self.change_to(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
-    /// Does what [`change`](Self::change) does, with a definition in TOML, YAML or JSON.
+    /// Like [`change`](Self::change), but takes a definition in TOML, YAML or JSON.
     pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
         self.client
             .http

@@ -1,4 +1,4 @@
-//! Publishing, with the key that makes a repeated request safe.
+//! Publishing, with the idempotency key that makes retries safe.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,15 +14,15 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::http::{Call, Settings};
 use crate::pipeline::Pipeline;
-use crate::retry::Patience;
+use crate::retry::Retries;
 
-/// The number of events that a request with an idempotency key can have.
+/// The maximum number of events in a request with an idempotency key.
 const MAX_REQUEST_EVENTS: u64 = 10_000;
 
-/// The number of bytes from which a request takes no more events.
+/// No more events are added to a request once it has reached this size.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
-/// Describes events, and publishes them.
+/// Sets the metadata of events, and publishes them.
 ///
 /// ```no_run
 /// # let orders = disruptor_client::Client::new("127.0.0.1:8080")?.pipeline("orders");
@@ -38,7 +38,7 @@ pub struct Message<'a> {
     correlation: Option<String>,
     causation: Option<String>,
     id: Option<String>,
-    /// The number of this part under the id, and the header that says what follows it.
+    /// This request's part number under the id, and the header value that tells whether more parts follow.
     part: Option<(u32, &'static str)>,
     until: Option<(String, Duration)>,
 }
@@ -55,10 +55,11 @@ impl Client {
         let id = id.map(str::to_owned).or_else(|| new_key(&self.http.settings));
         let mut call = Call::new("POST /api/v1/events/batch", &[]).body("application/json", &body);
         call.headers.extend(id.as_deref().map(|id| ("idempotency-key", id)));
-        // A refusal may come after some pipelines have stored their events, so only a key makes a retry safe.
+        // An error may occur after some pipelines have stored their events, so a retry is only safe with a
+        // key.
         let http = &self.http;
         match id {
-            Some(_) => http.json(&call.repeatable()),
+            Some(_) => http.json(&call.idempotent()),
             None => http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()),
         }
     }
@@ -79,7 +80,7 @@ impl Pipeline {
         self.message().publish_all(events)
     }
 
-    /// Describes the next events that you publish: their key, their kind, their id.
+    /// Returns a builder for publishing events with metadata, such as a key, a kind or an id.
     pub fn message(&self) -> Message<'_> {
         Message {
             pipeline: self,
@@ -105,7 +106,7 @@ impl Message<'_> {
         Self { kind: Some(kind.into()), ..self }
     }
 
-    /// Sets what the events belong to, such as a request.
+    /// Sets the correlation id, such as the id of a request.
     pub fn correlation(self, correlation: impl Into<String>) -> Self {
         Self { correlation: Some(correlation.into()), ..self }
     }
@@ -115,21 +116,22 @@ impl Message<'_> {
         Self { causation: Some(causation.into()), ..self }
     }
 
-    /// Sets a name for these events, the `Idempotency-Key`. If you publish them again with the same id, also
-    /// after a restart of your program, the server stores them only once. It refuses other events with the
-    /// same id. An id has 1 to 1,000 ASCII characters and no spaces.
+    /// Sets the `Idempotency-Key` of these events. If you publish them again with the same id, even after
+    /// your program restarts, the server stores them only once. It rejects different events with the same id.
+    /// An id has 1 to 1,000 ASCII characters and no spaces.
     pub fn id(self, id: impl Into<String>) -> Self {
         Self { id: Some(id.into()), ..self }
     }
 
-    /// Says that the events are one of several requests under the same [id](Self::id), which count from 0.
-    /// `is_last` is `None` if you can't tell. [`publish_all`](Self::publish_all) does this by itself.
+    /// Marks the request as one of several parts under the same [id](Self::id). Parts are numbered from 0.
+    /// `is_last` is `None` if you can't tell yet. [`publish_all`](Self::publish_all) does this automatically.
     pub fn part(self, number: u32, is_last: Option<bool>) -> Self {
         let next = is_last.map_or("unknown", |is_last| if is_last { "last" } else { "more" });
         Self { part: Some((number, next)), ..self }
     }
 
-    /// Waits until this stage has handled the event, for at most `limit` (up to 300 seconds). For one event.
+    /// Waits until this stage has handled the event, for at most `limit` (up to 300 seconds). Only applies to
+    /// a single event.
     pub fn until(self, stage: impl Into<String>, limit: Duration) -> Self {
         Self { until: Some((stage.into(), limit)), ..self }
     }
@@ -138,7 +140,7 @@ impl Message<'_> {
     pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
         let mut line = vec![];
         write_line(event, &mut line).map_err(Error::data)?;
-        // An array would be several events.
+        // The server would split an array into several events.
         if line.first() == Some(&b'[') {
             line.insert(0, b'[');
             line.push(b']');
@@ -178,9 +180,9 @@ impl Message<'_> {
         Ok(total)
     }
 
-    /// Publishes lines of JSON, an event each. With an id, there can be 10,000.
+    /// Publishes NDJSON, one event per line. With an id, the maximum is 10,000 events.
     ///
-    /// If the server is busy and has stored only some of them, the others are sent again.
+    /// If the server is busy and stores only some of the events, the rest are retried.
     ///
     /// # Errors
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
@@ -193,7 +195,7 @@ impl Message<'_> {
             return self.send(MEDIA, lines, Some(&id), true);
         }
         let settings = &self.pipeline.client.http.settings;
-        let (mut patience, mut stored, mut lines) = (Patience::default(), 0, Cow::Borrowed(lines));
+        let (mut retries, mut stored, mut lines) = (Retries::default(), 0, Cow::Borrowed(lines));
         loop {
             let error = match self.send(MEDIA, &lines, None, false) {
                 Ok(published) => {
@@ -204,19 +206,20 @@ impl Message<'_> {
             let can_repeat = error.is_without_effect() && error.is_temporary();
             if can_repeat {
                 let new = error.stored();
-                // Blank lines replace the stored ones, so that an error names the line of the whole text.
+                // Blank lines replace the stored ones, so that line numbers in errors still refer to the
+                // whole text.
                 let (end, count) = end_of_events(&lines, new);
                 lines.to_mut().splice(..end, std::iter::repeat_n(b'\n', count as usize));
                 stored += new;
-                patience.wait(settings, error).map_err(|error| error.after(stored - new))?;
+                retries.wait(settings, error).map_err(|error| error.after(stored - new))?;
             } else {
                 return Err(error.after(stored));
             }
         }
     }
 
-    /// Publishes something that is written already. The type decides what it is: `application/json` is a
-    /// value, an array of events or several values; any other type is one event with these bytes.
+    /// Publishes data that is already serialized. With the media type `application/json`, it is one value, an
+    /// array of events or several values; with any other type, the bytes are a single event.
     pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published, Error> {
         let id = self.id.clone().or_else(|| self.new_key());
         self.send(media_type, bytes, id.as_deref(), true)
@@ -237,7 +240,7 @@ impl Message<'_> {
             .call("POST /api/v1/disruptor/{pipeline}/events")
             .query(&parameters)
             .body(media, bytes);
-        // The keys that the client makes are for one request each.
+        // A generated key covers a single request, so it has no parts.
         let part =
             self.id.as_ref().zip(self.part).map(|(id, (number, next))| (format!("{id}-{number}"), next));
         match &part {
@@ -246,20 +249,20 @@ impl Message<'_> {
             }
             None => call.headers.extend(id.map(|id| ("idempotency-key", id))),
         }
-        call.is_repeatable = id.is_some();
+        call.is_idempotent = id.is_some();
         call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;
         if repeats { http.json(&call) } else { http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()) }
     }
 
-    /// Returns a key that no other request has, if the client is to make one.
+    /// Returns a unique key, or `None` if key generation is disabled.
     fn new_key(&self) -> Option<String> {
         new_key(&self.pipeline.client.http.settings)
     }
 }
 
 fn new_key(settings: &Settings) -> Option<String> {
-    /// Differs between processes: the standard library gets it from the system's random numbers.
+    /// Differs between processes: the standard library seeds it from the OS's random number generator.
     static PROCESS: OnceLock<u64> = OnceLock::new();
     static REQUESTS: AtomicU64 = AtomicU64::new(0);
     (settings.makes_keys && !settings.retry_for.is_zero()).then(|| {
@@ -273,12 +276,13 @@ fn new_key(settings: &Settings) -> Option<String> {
 fn write_line<T: Serialize + ?Sized>(event: &T, line: &mut Vec<u8>) -> Result<(), String> {
     let begin = line.len();
     serde_json::to_writer(&mut *line, event).map_err(|error| error.to_string())?;
-    // JSON that is written already may have line ends, but only between its parts.
+    // Raw JSON may contain line breaks, but only between tokens, so they are safe to replace.
     line[begin..].iter_mut().filter(|byte| matches!(byte, b'\n' | b'\r')).for_each(|byte| *byte = b' ');
     Ok(())
 }
 
-/// Returns where the first events end, and the number of lines up to there. Empty lines are no events.
+/// Returns the byte offset and the line count at the end of the first `events` events. Blank lines aren't
+/// events.
 fn end_of_events(lines: &[u8], events: u64) -> (usize, u64) {
     let (mut end, mut count, mut left) = (0, 0, events);
     for line in lines.split_inclusive(|byte| *byte == b'\n') {

@@ -1,4 +1,4 @@
-//! Reading, which goes on after a broken connection.
+//! Reading, which resumes after a broken connection.
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
@@ -11,7 +11,7 @@ use ureq::{BodyReader, Timeout};
 use crate::error::Error;
 use crate::http::reader;
 use crate::pipeline::Pipeline;
-use crate::retry::Patience;
+use crate::retry::Retries;
 
 /// Where reading begins.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +22,7 @@ enum Start {
     Last(u64),
 }
 
-/// Says which events to read.
+/// Selects the events to read.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read before `events` or `lines`"]
 pub struct Read {
@@ -35,58 +35,58 @@ pub struct Read {
 }
 
 impl Pipeline {
-    /// Returns a reader, which begins with the first event that there is.
+    /// Returns a reader that starts at the oldest retained event.
     pub fn read(&self) -> Read {
         Read { pipeline: self.clone(), start: Start::First, follows: false, left: None, after: None }
     }
 }
 
 impl Read {
-    /// Begins with this sequence.
+    /// Starts at this sequence.
     pub fn from(self, sequence: i64) -> Self {
         Self { start: Start::At(sequence), ..self }
     }
 
-    /// Begins with the next new event, and follows.
+    /// Starts at the next new event, and follows the stream.
     pub fn live(self) -> Self {
         Self { start: Start::Live, follows: true, ..self }
     }
 
-    /// Begins with the last events.
+    /// Starts this many events before the end.
     pub fn last(self, events: u64) -> Self {
         Self { start: Start::Last(events), ..self }
     }
 
-    /// Goes on with new events as they come. Without this, reading ends with the last event that there is.
+    /// Keeps reading new events as they arrive. Without this, reading stops at the current end of the stream.
     pub fn follow(self) -> Self {
         Self { follows: true, ..self }
     }
 
-    /// Ends after this number of events.
+    /// Stops after this number of events.
     pub fn limit(self, events: u64) -> Self {
         Self { left: Some(events), ..self }
     }
 
-    /// Reads only events that this stage has handled and let pass, as it has changed them.
+    /// Reads only the events that have passed this stage, with the stage's changes applied.
     pub fn after(self, stage: impl Into<String>) -> Self {
         Self { after: Some(stage.into()), ..self }
     }
 
-    /// Returns the events, with their data as `T`. `serde_json::Value` fits everything.
+    /// Returns the events, with their data deserialized as `T`. `serde_json::Value` accepts any data.
     pub fn events<T: DeserializeOwned>(self) -> Events<T> {
         Events { lines: self.lines(), data: std::marker::PhantomData }
     }
 
     /// Returns the events as the server sends them: a line of JSON each.
     pub fn lines(self) -> Lines {
-        Lines { read: self, answer: None, line: vec![], last_id: vec![], instance: None, has_ended: false }
+        Lines { read: self, response: None, line: vec![], last_id: vec![], instance: None, has_ended: false }
     }
 }
 
-/// Events, one after the other.
+/// An iterator over events.
 ///
-/// After an error you can ask for the next event again: reading goes on at the same place, or after the event
-/// that isn't a `T`.
+/// You can keep iterating after an error. Reading resumes at the same position, or at the next event if the
+/// data wasn't a valid `T`.
 #[derive(Debug)]
 pub struct Events<T> {
     lines: Lines,
@@ -114,49 +114,49 @@ impl<T: DeserializeOwned> Iterator for Events<T> {
 /// Events as the server sends them.
 pub struct Lines {
     read: Read,
-    answer: Option<BufReader<BodyReader<'static>>>,
+    response: Option<BufReader<BodyReader<'static>>>,
     line: Vec<u8>,
-    /// The event before the next one as `SEQUENCE@TIME`, with which the server notices a replaced pipeline.
+    /// The last event read, as `SEQUENCE@TIME`. It lets the server detect that the pipeline was replaced.
     last_id: Vec<u8>,
-    /// What tells the pipeline from others with its name. Earlier releases of the server name none, and
-    /// refuse such an id.
+    /// Distinguishes the pipeline from others that had its name. Older servers send no instance, and reject
+    /// an id that has one.
     instance: Option<String>,
     has_ended: bool,
 }
 
-/// What came instead of an event.
+/// Why no event was received.
 enum Gap {
-    /// The answer has ended as it should.
+    /// The response ended normally.
     End,
-    /// Nothing has happened for a while. The connection may be dead, so another one is better.
+    /// Nothing has arrived for a while. The connection may be dead, so the reader reconnects.
     Quiet,
     Failed(Error),
 }
 
 impl Lines {
-    /// Returns the next event with its sequence, or `None` at the end. It waits for new events if this
-    /// follows them. A broken connection is made again, and reading resumes after the last event.
-    /// If the pipeline was deleted or replaced meanwhile, that is an error.
+    /// Returns the next event with its sequence, or `None` at the end. When following, it waits for new
+    /// events. After a broken connection it reconnects, and resumes after the last event. If the pipeline was
+    /// deleted or replaced meanwhile, it returns an error.
     ///
     /// # Errors
-    /// Returns an [`Error`]. You can call this again, to go on at the same place.
+    /// Returns an [`Error`]. Call this again to resume at the same position.
     pub fn next_line(&mut self) -> Result<Option<(i64, &[u8])>, Error> {
-        let mut patience = Patience::default();
+        let mut retries = Retries::default();
         let sequence = loop {
             if self.has_ended || self.read.left == Some(0) {
                 return Ok(None);
             }
-            let gap = match self.receive(&mut patience) {
+            let gap = match self.receive(&mut retries) {
                 Ok(sequence) => break sequence,
                 Err(gap) => gap,
             };
-            self.answer = None;
+            self.response = None;
             match gap {
                 Gap::Quiet => {}
                 Gap::End if !self.read.follows => self.has_ended = true,
-                // A server that stops ends its answers.
-                Gap::End => patience.sleep(Duration::ZERO, Duration::MAX),
-                Gap::Failed(error) => patience.wait(&self.read.pipeline.client.http.settings, error)?,
+                // A server ends its responses when it shuts down.
+                Gap::End => retries.sleep(Duration::ZERO, Duration::MAX),
+                Gap::Failed(error) => retries.wait(&self.read.pipeline.client.http.settings, error)?,
             }
         };
         self.read.start = Start::At(sequence + 1);
@@ -165,22 +165,23 @@ impl Lines {
         Ok(Some((sequence, &self.line)))
     }
 
-    /// Whether the next event has arrived already, at least in part. Without one, flush what you print.
+    /// Whether at least part of the next event is already buffered. If not, flush your output: the next call
+    /// may block.
     #[must_use]
     pub fn has_more(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| !answer.buffer().trim_ascii_start().is_empty())
+        self.response.as_ref().is_some_and(|response| !response.buffer().trim_ascii_start().is_empty())
     }
 
     /// Receives a line, and returns its sequence.
-    fn receive(&mut self, patience: &mut Patience) -> Result<i64, Gap> {
-        if self.answer.is_none() {
-            self.answer = Some(self.connect().map_err(Gap::Failed)?);
-            patience.renew();
+    fn receive(&mut self, retries: &mut Retries) -> Result<i64, Gap> {
+        if self.response.is_none() {
+            self.response = Some(self.connect().map_err(Gap::Failed)?);
+            retries.renew();
         }
         let http = &self.read.pipeline.client.http;
-        let Some(answer) = &mut self.answer else { return Err(Gap::End) };
+        let Some(response) = &mut self.response else { return Err(Gap::End) };
         self.line.clear();
-        if let Err(error) = answer.read_until(b'\n', &mut self.line) {
+        if let Err(error) = response.read_until(b'\n', &mut self.line) {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<ureq::Error>());
             let is_quiet = self.read.follows && matches!(cause, Some(ureq::Error::Timeout(Timeout::PerRead)));
             return Err(if is_quiet { Gap::Quiet } else { Gap::Failed(http.broken(&error)) });
@@ -193,7 +194,7 @@ impl Lines {
         if let Some(sequence) = sequence_of(&self.line) {
             return Ok(sequence);
         }
-        // The status was sent before the server knew of the problem, so this comes as a line.
+        // The error occurred after the HTTP status was sent, so it arrives as a line of the body.
         Err(Gap::Failed(match serde_json::from_slice::<Refusal>(&self.line) {
             Ok(refusal) if refusal.status > 0 => refusal.into(),
             _ => http.wrong("a line isn't an event".to_owned()),
@@ -202,7 +203,7 @@ impl Lines {
 
     fn connect(&mut self) -> Result<BufReader<BodyReader<'static>>, Error> {
         let Read { pipeline, start, follows, left, after } = &mut self.read;
-        // Events that come while the connection is made again must not be missed.
+        // Events that are published during a reconnect must not be missed.
         if let Start::Live | Start::Last(_) = start {
             let now = pipeline.get()?;
             let back =
@@ -220,13 +221,13 @@ impl Lines {
         let last_id = str::from_utf8(&self.last_id).ok().filter(|id| id.contains('@'));
         let last_id = last_id.zip(self.instance.as_ref()).map(|(id, instance)| format!("{id}~{instance}"));
         call.headers.extend(last_id.as_deref().map(|id| ("last-event-id", id)));
-        let answer = pipeline.client.http.attempt(&call)?;
-        let header = |name| answer.headers().get(name)?.to_str().ok();
+        let response = pipeline.client.http.attempt(&call)?;
+        let header = |name| response.headers().get(name)?.to_str().ok();
         self.instance = header("disruptor-instance").map(str::to_owned);
         if let Some(id) = header("disruptor-last-event-id").and_then(|id| id.split('~').next()) {
             self.last_id = id.into();
         }
-        Ok(BufReader::with_capacity(1 << 16, reader(answer)))
+        Ok(BufReader::with_capacity(1 << 16, reader(response)))
     }
 }
 
@@ -240,7 +241,7 @@ impl fmt::Debug for Lines {
 fn sequence_of(line: &[u8]) -> Option<i64> {
     let rest = line.strip_prefix(b"{\"sequence\":")?;
     let end = rest.iter().position(|byte| !byte.is_ascii_digit())?;
-    // A line without an end was cut off.
+    // A line without a newline was truncated.
     line.ends_with(b"\n").then_some(())?;
     str::from_utf8(&rest[..end]).ok()?.parse().ok()
 }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 use crate::http::{Call, Http, Settings};
 
-/// Jitter adds up to the same again, so a delay is at most a second.
+/// Jitter can double a delay, so the maximum is one second.
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(25))
     .with_max_delay(Duration::from_millis(500))
@@ -17,17 +17,17 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 impl Http {
-    /// Retries for the time that the settings allow, unless the attempt could take effect twice.
+    /// Retries for as long as the settings allow, unless the request could take effect twice.
     pub(crate) fn repeat<T>(
         &self,
         mut attempt: impl FnMut() -> Result<T, Error>,
-        is_repeatable: bool,
+        is_idempotent: bool,
     ) -> Result<T, Error> {
-        let mut patience = Patience::default();
+        let mut retries = Retries::default();
         loop {
             match attempt() {
-                Err(error) if is_repeatable || error.is_without_effect() => {
-                    patience.wait(&self.settings, error)?;
+                Err(error) if is_idempotent || error.is_without_effect() => {
+                    retries.wait(&self.settings, error)?;
                 }
                 result => return result,
             }
@@ -36,7 +36,7 @@ impl Http {
 
     /// Sends a request, and reads its response. A connection that breaks meanwhile fails the attempt.
     pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
-        self.repeat(|| self.text(&mut self.attempt(call)?), call.is_repeatable)
+        self.repeat(|| self.text(&mut self.attempt(call)?), call.is_idempotent)
     }
 
     pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, Error> {
@@ -46,14 +46,14 @@ impl Http {
 
 /// The state of the retries of one call.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
-    /// When the first error came, since the server was last reached.
+pub(crate) struct Retries {
+    /// When the first error occurred since the server was last reached.
     begun: Option<Instant>,
-    /// Created at the first delay, because readers make a `Patience` for each event.
+    /// Created at the first delay, because readers create a `Retries` for each event.
     backoff: Option<ExponentialBackoff>,
 }
 
-impl Patience {
+impl Retries {
     /// Waits before the next attempt. Returns the error if a retry can't help, or if the time is up.
     pub(crate) fn wait(&mut self, settings: &Settings, error: Error) -> Result<(), Error> {
         let begun = *self.begun.get_or_insert_with(Instant::now);
@@ -74,7 +74,7 @@ impl Patience {
         thread::sleep(delay.max(min).min(max));
     }
 
-    /// The server was reached, so the time for retries starts over.
+    /// Resets the retry period, because the server was reached.
     pub(crate) fn renew(&mut self) {
         self.begun = None;
     }

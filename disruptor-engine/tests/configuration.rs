@@ -94,15 +94,15 @@ engine.yaml:2:11: there is no real-time priority 100
 help: choose 1 to 99
 engine.yaml:5:13: a message needs at least one attempt
 help: choose 1 or more
-engine.yaml:7:18: the longest pause, 1 ms, is shorter than the shortest, 1 s
-help: exchange them
-engine.yaml:3:24: a file can't have 5 KiB
+engine.yaml:7:18: `max_backoff` (1 ms) is shorter than `min_backoff` (1 s)
+help: swap them
+engine.yaml:3:24: the segment size can't be 5 KiB
 help: choose a multiple of 4 KiB, up to 1 GiB";
     assert_eq!(error(text), expected);
     for (key, reason) in [
-        ("buffer_pools: 3", "the ring is filled once"),
-        ("prefetchDistance: 3", "processors prefetch that themselves"),
-        ("time-slice: 5 ms", "the system's scheduler shares the cores"),
+        ("buffer_pools: 3", "allocated once"),
+        ("prefetchDistance: 3", "the CPU prefetches it"),
+        ("time-slice: 5 ms", "which the OS schedules"),
         ("processors: {}", "write `agents`"),
         ("rign: 8", "write `ring`"),
     ] {

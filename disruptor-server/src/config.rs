@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use disruptor_api::{Defaults, Definition, Problem};
+use disruptor_api::{Defaults, Definition, Problem, renamed};
 use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -41,7 +41,8 @@ pub(crate) struct Config {
 /// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` has it, too.
 #[must_use]
 pub fn config_schema() -> String {
-    let schema = schemars::schema_for!(ConfigFile);
+    let mut schema = schemars::schema_for!(ConfigFile);
+    renamed::add_to_schema(schema.ensure_object());
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
 
@@ -88,7 +89,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     }
     let mut all = vec![];
     let mut add = |name: &str, pointer: &str, value: &Value, has_defaults: bool| {
-        leaves(name, pointer, value, &mut |name, pointer, value| {
+        leaves(name, pointer, value, &written, &mut |name, pointer, value| {
             let is_written = written.pointer(pointer).is_some();
             let place = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
             let place = place.file.zip(place.line).map(|(file, line)| format!("{file}:{line}"));
@@ -123,12 +124,23 @@ fn without_passwords(value: &Value) -> Value {
 }
 
 /// Calls a function with the name, the JSON pointer and the value of each setting.
-fn leaves(name: &str, pointer: &str, value: &Value, call: &mut impl FnMut(&str, &str, &Value)) {
+fn leaves(
+    name: &str,
+    pointer: &str,
+    value: &Value,
+    written: &Value,
+    call: &mut impl FnMut(&str, &str, &Value),
+) {
     match value {
         Value::Object(inside) if !inside.is_empty() => {
             for (key, value) in inside {
+                // A renamed key is listed under the name that the file uses.
+                let is_written = |key: &&str| written.pointer(&format!("{pointer}/{key}")).is_some();
+                let key = key.as_str();
+                let key =
+                    renamed::new_name(key).filter(|new| is_written(new) && !is_written(&key)).unwrap_or(key);
                 let escaped = key.replace('~', "~0").replace('/', "~1");
-                leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, call);
+                leaves(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), value, written, call);
             }
         }
         _ => call(name, pointer, value),

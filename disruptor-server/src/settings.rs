@@ -73,12 +73,15 @@ pub struct Tls {
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// The maximum size of a buffered request body. NDJSON is streamed, and has no limit.
+    #[serde(alias = "max_request")]
     pub request: ByteSize,
     /// The maximum number of concurrent connections.
     pub connections: usize,
     /// The maximum number of requests per second from one IP address.
+    #[serde(alias = "requests_per_second")]
     pub requests: u32,
     /// The timeout for reading the head of a request, and between two chunks of its body.
+    #[serde(alias = "read_timeout")]
     pub pause: TimeSpan,
 }
 

@@ -150,7 +150,7 @@ mod tests {
         let mut all = String::new();
         let example = EXAMPLE.replace("-> archive >", "-> archive -> (notify, publish, large, score) >");
         // Those files must exist.
-        for line in example.lines().filter(|line| !line.starts_with("#: authorities")) {
+        for line in example.lines().filter(|line| !line.starts_with("#: ca_files")) {
             all += line.strip_prefix("#: ").unwrap_or(line);
             all += "\n";
         }

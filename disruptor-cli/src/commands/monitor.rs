@@ -27,8 +27,8 @@ pub(crate) struct Monitor {
     #[command(subcommand)]
     what: What,
     /// The seconds between two looks
-    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 1.0)]
-    every: f64,
+    #[arg(long, visible_alias = "every", global = true, value_name = "SECONDS", default_value_t = 1.0)]
+    interval: f64,
     /// End after this many looks
     #[arg(long, short = 'n', global = true)]
     limit: Option<u64>,
@@ -77,8 +77,8 @@ const CHANGES: Columns = &[("time", 20), ("state", 11), ("subject", 24), ("probl
 
 impl Monitor {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        if !(0.1..=3600.0).contains(&self.every) {
-            return Err(Failure::usage("`--every` must be from 0.1 to 3600 seconds"));
+        if !(0.1..=3600.0).contains(&self.interval) {
+            return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
         client::connect(shared)?.version()?;
         // A monitor goes on while the server is restarted.
@@ -97,7 +97,7 @@ impl Monitor {
         }
         let mut troubles = BTreeMap::new();
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
-            thread::sleep(Duration::from_secs_f64(self.every));
+            thread::sleep(Duration::from_secs_f64(self.interval));
             let figures = sampler.add(self.limits.ask(&client)?);
             match &self.what {
                 What::System => {

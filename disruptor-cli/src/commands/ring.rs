@@ -19,8 +19,8 @@ use crate::output::{Format, confirm, count, show};
   disruptor ring clean                 remove the rings that no process uses any more")]
 pub(crate) struct Ring {
     /// The folder of the rings
-    #[arg(long, global = true, value_name = "DIR", default_value = "/dev/shm")]
-    folder: std::path::PathBuf,
+    #[arg(long, visible_alias = "folder", global = true, value_name = "DIR", default_value = "/dev/shm")]
+    dir: std::path::PathBuf,
     #[command(subcommand)]
     command: Command,
 }
@@ -72,18 +72,18 @@ impl Ring {
 
     /// Returns the names of all rings, and those of all taps.
     fn names(&self) -> Result<(Vec<String>, Vec<String>), Failure> {
-        let rings = Opened::list_in(&self.folder);
-        rings.and_then(|rings| Ok((rings, TapFile::list_in(&self.folder)?))).map_err(|error| {
-            Failure::usage(format!("cannot list the rings in {}: {error}", self.folder.display()))
+        let rings = Opened::list_in(&self.dir);
+        rings.and_then(|rings| Ok((rings, TapFile::list_in(&self.dir)?))).map_err(|error| {
+            Failure::usage(format!("cannot list the rings in {}: {error}", self.dir.display()))
         })
     }
 
     fn open(&self, name: &str) -> Result<Opened, Error> {
-        Opened::open(Options::new(name).folder(&self.folder))
+        Opened::open(Options::new(name).folder(&self.dir))
     }
 
     fn open_tap(&self, name: &str) -> Result<TapFile, Error> {
-        TapFile::open(Options::new(name).folder(&self.folder))
+        TapFile::open(Options::new(name).folder(&self.dir))
     }
 
     /// Returns what the list shows of a ring.

@@ -22,7 +22,7 @@ A pipeline's definition can have examples:
   - name: orders without a quantity are refused
     given: [{quantity: 5, card: 1}, {card: 2}]
     passes: {check: [{quantity: 5, card: 1}], hide: [{quantity: 5}]}
-    refuses: {check: [\"\"]}                  a part of each reason
+    rejects: {check: [\"\"]}                  a part of each reason
 
 Nothing leaves the machine: stages that write or send events, or run programs, let all of them pass.
 Exit codes: 0 all are right, 1 something is different, 2 the file has a mistake")]

@@ -112,7 +112,7 @@ fn a_trial_starts_a_cluster_that_ends_with_it() {
     within("a trial starts a cluster", || {
         let shell = Server::start();
         let data = shell.directory.path().join("my trial");
-        let trial = ["cluster", "trial", "--port", "0", "--data", data.to_str().expect("UTF-8")];
+        let trial = ["cluster", "demo", "--port", "0", "--data", data.to_str().expect("UTF-8")];
         let error = shell.fail(&[&trial[..], &["--nats-server", "./missing"]].concat(), 1);
         assert!(error.contains("install nats-server"), "{error}");
 
@@ -120,7 +120,7 @@ fn a_trial_starts_a_cluster_that_ends_with_it() {
         let lines = BufReader::new(running.0.stdout.take().expect("its output")).lines().take(6);
         let url = |line: String| line.split_whitespace().nth(1).expect("an address").to_owned();
         let urls: Vec<_> = lines.map(|line| url(line.expect("a line"))).collect();
-        assert!(shell.fail(&trial, 1).contains("another trial"));
+        assert!(shell.fail(&trial, 1).contains("another demo"));
         shell.run(&["--url", &urls[3], "event", "publish", "orders", "1"]);
         until("the third server has the event", || {
             let details = shell.run(&["--url", &urls[5], "pipeline", "get", "orders", "-o", "json"]);

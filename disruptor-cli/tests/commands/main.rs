@@ -4,6 +4,7 @@
 mod common;
 
 mod accounting;
+mod aliases;
 mod api;
 mod check;
 mod ids;

@@ -1,4 +1,5 @@
-//! The client against real servers, also those that restart, lose answers, redirect, or want a token.
+//! The client against real servers, including ones that restart, lose responses, redirect, or require a
+//! token.
 
 mod released;
 mod routes;
@@ -40,7 +41,7 @@ fn orders(data: &Path) -> (Server, Client) {
     (server, client)
 }
 
-/// Passes connections on to `serve`, which gets each with its number.
+/// Accepts connections, and passes each to `serve` with its number.
 fn listen(serve: impl Fn(TcpStream, usize) + Send + Sync + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = listener.local_addr().expect("an address");
@@ -93,7 +94,7 @@ fn events_of_any_type_are_published_and_read_again() {
     assert_eq!((last[0].key.as_deref(), &last[1].data), (Some("acc-7"), &json!([1, 2])));
     let wrong = orders.read().last(1).events::<Order>().next().expect("an event").expect_err("no order");
     assert!(wrong.to_string().contains("event 25002 doesn't fit"), "{wrong}");
-    // The filter has let neither the first of the 25,000 nor the last two pass.
+    // The filter has dropped the first of the 25,000 events, and the last two events.
     assert_eq!(orders.read().after("check").events::<Order>().count(), 25_000);
 }
 
@@ -108,7 +109,7 @@ fn a_request_whose_answer_is_lost_is_repeated_and_stored_once() {
         server.write_all(&request).expect("sent");
         let mut answer = vec![0; 10_000];
         let length = server.read(&mut answer).expect("an answer");
-        // The first answer is lost.
+        // The first response is lost.
         if number > 0 {
             client.write_all(&answer[..length]).expect("sent");
         }
@@ -118,7 +119,7 @@ fn a_request_whose_answer_is_lost_is_repeated_and_stored_once() {
     assert!(published.duplicate, "{published:?}");
     assert_eq!(client.pipeline("orders").get().expect("details").next, 1);
 
-    // Without a key, a repetition could store the event twice.
+    // Without a key, a retry could store the event twice.
     let careful = Client::builder(proxy.to_string()).keys(false).build().expect("an address");
     let reached = careful.pipeline("orders").publish(&order(6));
     assert!(reached.is_ok(), "this connection isn't the first: {reached:?}");

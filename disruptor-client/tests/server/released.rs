@@ -1,5 +1,5 @@
-//! Uses the types that have moved to `disruptor-api`, or have become views, as a program for 63fbeac can.
-//! `ci/semver` can't follow a type into another crate, and leaves those that are named here to this file.
+//! Uses the types that have moved to `disruptor-api`, or have become views, the way a program written for
+//! 63fbeac can. `ci/semver` can't follow a type into another crate, so it skips the types named here.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -206,7 +206,8 @@ mod of_client {
     ];
 }
 
-/// Servers of 63fbeac refuse unknown keys, and read the definitions that newer clients and replicas write.
+/// Servers of 63fbeac reject unknown keys, and must read the definitions that newer clients and replicas
+/// write.
 #[test]
 fn a_definition_with_every_released_key_is_written_without_newer_keys() {
     use server::{InputDefinition as Input, StageDefinition as Stage, *};

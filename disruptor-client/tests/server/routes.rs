@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{listen, order, orders, read_request};
 
-/// A second path of `POST …/events`, so `publish_all` is its call.
+/// An alias of `POST …/events`, which `publish_all` covers.
 const ALIAS: &str = "POST /api/v1/disruptor/{pipeline}/events/batch";
 
 #[test]
@@ -95,7 +95,8 @@ fn a_typed_definition_reaches_the_server_with_its_secrets_and_inputs() {
     assert_eq!((status.inputs[0].kind.as_str(), status.stages[0].name.as_str()), ("tcp", "check"));
 }
 
-/// Returns a client of a mock that gives these responses in turn, and the first lines of its requests.
+/// Returns a client for a mock server that sends these responses in order, and the request lines that the
+/// mock receives.
 fn mock(responses: Vec<(String, Value)>) -> (Client, Arc<Mutex<Vec<String>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);

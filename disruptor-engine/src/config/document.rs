@@ -1,4 +1,4 @@
-//! A configuration that was parsed, but not read yet.
+//! A configuration that is parsed, but not yet deserialized.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,10 +11,10 @@ use super::node::{Node, Value};
 use super::text::{decode, find_byte, place};
 use super::{ConfigError, Format, Problem, read};
 
-/// The largest configuration, in bytes.
-const LARGEST: u64 = 16 << 20;
+/// The maximum size of a configuration file.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// A parsed text, from which you can read any `T: Deserialize`. It remembers the place of every key and
+/// A parsed document, from which you can read any `T: Deserialize`. It records the location of every key and
 /// value.
 #[derive(Clone, Debug)]
 pub struct Document {
@@ -29,26 +29,26 @@ impl Document {
     /// Reads and parses a file.
     ///
     /// # Errors
-    /// As [`parse`](Self::parse), and if the file can't be read or has more than 16 MiB.
+    /// As for [`parse`](Self::parse), and if the file can't be read or is larger than 16 MiB.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let name = path.display().to_string();
         let failed = |text: String| Problem { file: Some(name.clone()), ..Problem::new(text) };
         let mut bytes = Vec::new();
         let file = File::open(path).map_err(|error| failed(format!("cannot open the file: {error}")))?;
-        let read = file.take(LARGEST + 1).read_to_end(&mut bytes);
+        let read = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
         read.map_err(|error| failed(format!("cannot read the file: {error}")))?;
-        if bytes.len() as u64 > LARGEST {
-            return Err(failed("the file has more than 16 MiB, so it can't be a configuration".into()).into());
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(failed("the file exceeds 16 MiB, the maximum size of a configuration".into()).into());
         }
         Self::parse(&name, &bytes)
     }
 
-    /// Parses a text. The extension of `name` decides the format; without one, the text does. `name` appears
-    /// in errors and may be empty.
+    /// Parses a document. The extension of `name` determines the format; without one, it is detected from the
+    /// content. `name` appears in errors and may be empty.
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with the places of all mistakes that the format's parser can tell apart.
+    /// Returns a [`ConfigError`] with the location of every syntax error that the parser can report.
     pub fn parse(name: &str, bytes: &[u8]) -> Result<Self, ConfigError> {
         let named = |problem: Problem| Problem { file: file(name), ..problem };
         let all_named =
@@ -58,7 +58,7 @@ impl Document {
         let format = Format::of_name(name).unwrap_or(looks_like);
         let root = format.parse(&text).map_err(|mut problems| {
             if looks_like != format && looks_like.parse(&text).is_ok() {
-                let text = format!("this is not {format}, as the file's name says, but {looks_like}");
+                let text = format!("the file's extension says {format}, but its content is {looks_like}");
                 let extension = looks_like.to_string().to_lowercase();
                 problems = vec![Problem::new(text).help(format!("rename the file to end in `.{extension}`"))];
             }
@@ -67,8 +67,8 @@ impl Document {
         Ok(Self { name: name.to_owned(), format, text, root, absent: &[] })
     }
 
-    /// Names keys that users of other programs look for, each with the reason why it doesn't exist here. An
-    /// error about such a key has this reason as its help.
+    /// Lists keys that users may expect from other software, each with the reason why it doesn't exist here.
+    /// An error about such a key shows the reason as its hint.
     #[must_use]
     pub fn absent(self, keys: &'static [(&'static str, &'static str)]) -> Self {
         Self { absent: keys, ..self }
@@ -83,12 +83,12 @@ impl Document {
     /// Reads the whole document. Use `#[serde(deny_unknown_fields)]`, so that misspelt keys are errors.
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with every mistake.
+    /// Returns a [`ConfigError`] with every error.
     pub fn get<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         Ok(self.read()?)
     }
 
-    /// Does what [`get`](Self::get) does, and gives each problem a code.
+    /// Like [`get`](Self::get), but each problem has a code.
     ///
     /// # Errors
     /// Returns every problem.
@@ -108,14 +108,14 @@ impl Document {
         })
     }
 
-    /// Adds the file, line and column to a problem that has a JSON pointer. Use this for mistakes that are
-    /// found only after [`get`](Self::get).
+    /// Adds the file, line and column to a problem that has a JSON pointer. Use this for errors that
+    /// validation finds after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
         self.place(problem.into()).into()
     }
 
-    /// Does what [`locate`](Self::locate) does, for problems with codes.
+    /// Like [`locate`](Self::locate), for problems with codes.
     #[must_use]
     pub fn place_all(&self, problems: Vec<api::Problem>) -> Vec<api::Problem> {
         problems.into_iter().map(|problem| self.place(problem)).collect()
@@ -140,7 +140,7 @@ impl Document {
         })
     }
 
-    /// Does what [`locate`](Self::locate) does, for several problems.
+    /// Like [`locate`](Self::locate), for several problems.
     #[must_use]
     pub fn locate_all(&self, problems: Vec<Problem>) -> ConfigError {
         ConfigError { problems: problems.into_iter().map(|problem| self.locate(problem)).collect() }
@@ -241,14 +241,14 @@ a.yaml:3:8: `MiB` is not a unit of time
 help: the units are ns, µs, ms, s, min, h and days, as in \"10 ms\"
 a.yaml:4:9: `ms` is not a unit of size
 help: the units are B, KiB, MiB, GiB and TiB, or kB, MB, GB and TB for powers of 1,000, as in \"64 MiB\"
-a.yaml:6:10: there is no `fliter` here
+a.yaml:6:10: `fliter` is not a valid choice
 help: write `filter`
 a.yaml:9:7: there is no key `ulr`
 help: write `url`";
         assert_eq!(errors("a.yaml", text), expected);
     }
 
-    /// What a change puts in place of some characters.
+    /// The text with which a mutation replaces some characters.
     const INSERTED: &str = ".{0,3}|[\\[\\]{}:,'\"\n\t =-]{1,3}";
 
     proptest! {
@@ -288,7 +288,7 @@ help: write `url`";
     #[test]
     fn a_missing_key_and_a_wrong_type_are_explained() {
         assert_eq!(errors("a.toml", "size = 8\n"), "a.toml:1:1: the key `name` is missing");
-        let expected = "a.json:1:11: expected a text, found 7\nhelp: write \"7\"";
+        let expected = "a.json:1:11: expected a string, found 7\nhelp: write \"7\"";
         assert_eq!(errors("a.json", "{ \"name\": 7 }"), expected);
         assert_eq!(read("a.yaml", "name: 007").expect("a text without quotes").name, "007");
         let expected =
@@ -335,7 +335,7 @@ help: write `url`";
                 assert!(Document::parse(name, text.as_bytes()).is_err(), "{name}: {}", &text[..9]);
             }
         }
-        // Some parsers take this, and then it must be readable.
+        // Some parsers accept this depth, and deserializing it must not overflow the stack.
         for depth in [20, 30, 60, 500] {
             let text = format!("{{\"name\": {}{}}}", "[".repeat(depth), "]".repeat(depth));
             for name in ["a.yaml", "a.json"] {

@@ -1,4 +1,4 @@
-//! The configuration of an engine: what a program leaves to those who operate it.
+//! The configuration of an engine: the settings that a program leaves to its operators.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,47 +10,47 @@ use serde::{Deserialize, Serialize};
 use super::{ByteSize, ConfigError, CoreList, Cores, Document, Keep, Problem, TimeSpan, closest, list};
 use crate::{WaitStrategy, WhenFull};
 
-/// Keys of other engines that this one hasn't, with the reasons.
+/// Keys that other engines have and this one doesn't, with the reasons.
 const ABSENT: &[(&str, &str)] = &[
     ("processors", "write `agents`"),
-    ("buffer_pools", "there is none to size: the ring is filled once, and its slots are used again"),
-    ("buffer_pool", "there is none to size: the ring is filled once, and its slots are used again"),
-    ("pool_size", "there is no pool: the ring is filled once, and its slots are used again"),
-    ("prefetch_distance", "the ring is read in order, and processors prefetch that themselves"),
-    ("prefetch", "the ring is read in order, and processors prefetch that themselves"),
-    ("time_slice", "each agent has a thread, and the system's scheduler shares the cores; set `cores`"),
-    ("time_slices", "each agent has a thread, and the system's scheduler shares the cores; set `cores`"),
-    ("quantum", "each agent has a thread, and the system's scheduler shares the cores; set `cores`"),
-    ("batch_size", "an agent takes all messages that are there, so there is nothing to tune"),
+    ("buffer_pools", "there is no pool: the ring's slots are allocated once, and reused"),
+    ("buffer_pool", "there is no pool: the ring's slots are allocated once, and reused"),
+    ("pool_size", "there is no pool: the ring's slots are allocated once, and reused"),
+    ("prefetch_distance", "the ring is read in order, so the CPU prefetches it automatically"),
+    ("prefetch", "the ring is read in order, so the CPU prefetches it automatically"),
+    ("time_slice", "each agent has a thread, which the OS schedules; set `cores`"),
+    ("time_slices", "each agent has a thread, which the OS schedules; set `cores`"),
+    ("quantum", "each agent has a thread, which the OS schedules; set `cores`"),
+    ("batch_size", "an agent takes all available messages, so there is nothing to tune"),
 ];
 
 /// The configuration of an [`Engine`](crate::Engine), for
-/// [`EngineBuilder::config`](crate::EngineBuilder::config). What it says wins over what the program says;
-/// what it leaves out stays as the program has it.
+/// [`EngineBuilder::config`](crate::EngineBuilder::config). Its settings override those in the program's
+/// code; omitted settings keep the program's values.
 ///
 /// `schemas/engine.example.toml` shows every key with its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EngineConfig {
-    /// The number of slots in the ring, a power of two. When that many messages wait for the slowest agent,
-    /// or for the disk, publishers wait.
+    /// The number of slots in the ring, a power of two. Publishers block once that many messages are waiting
+    /// for the slowest agent or for the disk.
     #[schemars(range(min = 1))]
     pub ring: Option<usize>,
     /// How agents and publishers wait.
     pub wait_strategy: Option<WaitStrategy>,
-    /// The cores for the agents that have none of their own: `auto`, or a list, from which each agent gets
+    /// The cores for agents that don't set `cores` themselves: `auto`, or a list from which each agent gets
     /// one.
     pub cores: Option<Cores>,
-    /// The real-time priority of the agents that have none of their own.
+    /// The real-time priority for agents that don't set one themselves.
     #[schemars(range(min = 1, max = 99))]
     pub priority: Option<u8>,
-    /// Whether to request huge pages for the ring of an engine in memory.
+    /// Whether to request huge pages for the ring of an in-memory engine.
     pub huge_pages: Option<bool>,
     /// The stream of a durable engine.
     pub stream: StreamConfig,
-    /// When an agent is reported to the program's alert hook.
+    /// The thresholds at which an agent is reported to the program's alert hook.
     pub alerts: AlertConfig,
-    /// What all agents have in common, unless their own table says otherwise.
+    /// Defaults for all agents. Each agent's table can override them.
     pub defaults: AgentConfig,
     /// The agents by name.
     pub agents: BTreeMap<String, AgentConfig>,
@@ -62,36 +62,38 @@ pub struct EngineConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct StreamConfig {
-    /// The largest size of a message with its envelope.
+    /// The maximum size of a message, including its envelope.
     pub max_event: Option<ByteSize>,
-    /// How much memory keeps recent messages for the agents.
+    /// The size of the in-memory cache of recent messages, from which agents read.
     pub window: Option<ByteSize>,
-    /// The number of recent messages whose ids are known, so that they are published only once.
+    /// The number of recent message ids that are remembered for deduplication.
     pub id_window: Option<u32>,
-    /// The largest size of a file: a multiple of 4 KiB, up to 1 GiB.
+    /// The maximum size of a segment file: a multiple of 4 KiB, up to 1 GiB.
     pub segment_size: Option<ByteSize>,
-    /// Which messages are kept. Those that an agent still needs are also kept.
+    /// Which messages are kept. Messages that an agent still needs are kept, too.
     pub retention: Option<Keep>,
-    /// How much is kept at most for slow agents. Without this, there is no limit.
+    /// The maximum amount of data kept for slow agents. By default there is no limit.
     pub keep_at_most: Option<ByteSize>,
-    /// How often positions are stored. After a crash, agents get the messages since then again.
+    /// How often the agents' positions are stored. After a crash, messages since the last stored position are
+    /// redelivered.
     pub position_interval: Option<TimeSpan>,
 }
 
-/// When an agent is reported. The first three look at the present, the others at the last minute.
+/// The thresholds at which an agent is reported. `restarts` and `errors` are counted over the last minute;
+/// the others apply to current values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AlertConfig {
-    /// It has been handling one message for this time.
+    /// The time spent on a single message.
     pub busy_for: Option<TimeSpan>,
-    /// It is this many messages behind.
+    /// The lag, in messages.
     pub lag: Option<u64>,
-    /// One of a hundred messages takes longer to reach it. Without this, latencies have no limit.
+    /// The p99 latency from publishing to the agent. By default there is no limit.
     pub latency: Option<TimeSpan>,
-    /// It was created anew this often.
+    /// The number of restarts within a minute.
     #[schemars(range(min = 1))]
     pub restarts: Option<usize>,
-    /// It failed this often.
+    /// The number of errors within a minute.
     #[schemars(range(min = 1))]
     pub errors: Option<usize>,
 }
@@ -105,27 +107,29 @@ pub struct AgentConfig {
     /// The real-time priority of its threads.
     #[schemars(range(min = 1, max = 99))]
     pub priority: Option<u8>,
-    /// How often a message may fail before it becomes a dead letter.
+    /// The number of attempts before a message becomes a dead letter.
     #[schemars(range(min = 1))]
     pub attempts: Option<u32>,
-    /// The pause before the agent is created anew. It doubles with each failure in a row.
+    /// The initial delay before a failed agent is restarted. It doubles with each consecutive failure.
+    #[serde(alias = "min_backoff")]
     pub shortest_pause: Option<TimeSpan>,
-    /// The longest such pause.
+    /// The maximum delay before a failed agent is restarted.
+    #[serde(alias = "max_backoff")]
     pub longest_pause: Option<TimeSpan>,
-    /// After how many messages the agent's state is saved.
+    /// The number of messages between snapshots of the agent's state.
     #[schemars(range(min = 1))]
     pub messages_per_snapshot: Option<u64>,
-    /// How many messages the agent can have published while the ring is full.
+    /// The number of published messages that the agent can buffer while the ring is full.
     pub outbox: Option<usize>,
-    /// What happens to further messages.
+    /// What happens when the agent publishes to a full outbox.
     pub when_full: Option<WhenFull>,
 }
 
-/// The text from which a configuration was read, for the places of mistakes that are found later.
+/// The document from which a configuration was read. It locates errors that are found later.
 #[derive(Clone, Debug, Default)]
 struct Source(Option<Arc<Document>>);
 
-/// Two configurations are equal if they say the same.
+/// The source doesn't affect whether two configurations are equal.
 impl PartialEq for Source {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -138,12 +142,13 @@ impl EngineConfig {
     /// Reads a file in TOML, YAML or JSON.
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with every mistake, its place and its remedy.
+    /// Returns a [`ConfigError`] with every error, its location and a hint.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         Self::read(Document::open(path)?)
     }
 
-    /// Reads a text. The extension of `name` decides the format; without one, the text does.
+    /// Parses a configuration. The extension of `name` determines the format; without one, it is detected
+    /// from the content.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -159,14 +164,15 @@ impl EngineConfig {
         Ok(config)
     }
 
-    /// Returns the JSON Schema of configurations. `schemas/engine.schema.json` has it, too.
+    /// Returns the JSON Schema of the configuration. `schemas/engine.schema.json` is a copy of it.
     #[must_use]
     pub fn schema() -> String {
-        let schema = schemars::schema_for!(Self);
+        let mut schema = schemars::schema_for!(Self);
+        disruptor_api::renamed::add_to_schema(schema.ensure_object());
         serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
     }
 
-    /// Adds the places of problems, if there are any.
+    /// Returns the problems with their locations as an error, unless there are none.
     fn located(&self, problems: Vec<Problem>) -> Result<(), ConfigError> {
         match (&self.source.0, problems) {
             (_, problems) if problems.is_empty() => Ok(()),
@@ -175,7 +181,7 @@ impl EngineConfig {
         }
     }
 
-    /// Finds values that are impossible on every machine.
+    /// Checks for values that are invalid on any machine.
     fn check(&self) -> Result<(), ConfigError> {
         let mut problems = Vec::new();
         let mut check = |is_wrong: bool, place: &str, text: String, help: &str| {
@@ -201,19 +207,19 @@ impl EngineConfig {
             let attempts = "a message needs at least one attempt".to_owned();
             check(agent.attempts == Some(0), &format!("{place}/attempts"), attempts, "choose 1 or more");
             if let (Some(shortest), Some(longest)) = (agent.shortest_pause, agent.longest_pause) {
-                let text = format!("the longest pause, {longest}, is shorter than the shortest, {shortest}");
-                check(longest < shortest, &format!("{place}/longest_pause"), text, "exchange them");
+                let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
+                check(longest < shortest, &format!("{place}/max_backoff"), text, "swap them");
             }
         }
         if let Some(ByteSize(size)) = self.stream.segment_size {
-            let text = format!("a file can't have {}", ByteSize(size));
+            let text = format!("the segment size can't be {}", ByteSize(size));
             let is_wrong = size == 0 || size % 4096 != 0 || size > 1 << 30;
             check(is_wrong, "/stream/segment_size", text, "choose a multiple of 4 KiB, up to 1 GiB");
         }
         self.located(problems)
     }
 
-    /// Finds agents that the program doesn't have.
+    /// Checks that the program has every agent that the configuration names.
     pub(crate) fn check_agents(&self, known: &[&str]) -> Result<(), ConfigError> {
         let unknown = self.agents.keys().filter(|name| !known.contains(&name.as_str()));
         let problem = |name: &String| {

@@ -1,4 +1,4 @@
-//! The formats: which one a text has, and how each becomes the same tree.
+//! Detects the format of a document, and parses each format into the same tree.
 
 use std::fmt;
 use std::ops::Range;
@@ -47,7 +47,7 @@ impl Format {
         }
     }
 
-    /// Returns the format that a text looks like, judging by its first line that says something.
+    /// Guesses the format from the first line that is neither blank nor a comment.
     #[must_use]
     pub fn of_text(text: &str) -> Self {
         let says_something =
@@ -62,7 +62,7 @@ impl Format {
             return Self::Json;
         }
         if line.starts_with('[') {
-            // A list in JSON, or the head of a table in TOML.
+            // Either a JSON array or a TOML table header.
             let head = line.split('#').next().unwrap_or_default().trim_end();
             let is_head = head.ends_with(']') && is_key(head) && !head.contains([',', '{']);
             return if is_head { Self::Toml } else { Self::Json };
@@ -82,7 +82,7 @@ impl Format {
     }
 }
 
-/// A mistake that a parser found at this byte.
+/// Returns a syntax error at this byte offset.
 fn syntax(text: &str, at: usize, message: impl fmt::Display) -> Problem {
     let (line, column) = place(text, at);
     let help = look_alike(text, at).map(str::to_owned);
@@ -193,7 +193,7 @@ fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
         let location = error.location().unwrap_or(Location::UNKNOWN);
         let at = offset(text, location.line() as usize, location.column() as usize);
         let message = error.to_string();
-        // The place is in the problem already.
+        // The problem already has the location.
         let message = message.split(" at line ").next().unwrap_or_default();
         let mut problem = syntax(text, at, message);
         let line = text.lines().nth(location.line().saturating_sub(1) as usize).unwrap_or_default();
@@ -234,7 +234,7 @@ fn yaml_node(text: &str, node: Spanned<Yaml>) -> Node {
     Node { range, value }
 }
 
-/// A YAML value whose parts have their places.
+/// A YAML value whose elements have their locations.
 enum Yaml {
     Plain(Value),
     List(Vec<Spanned<Yaml>>),

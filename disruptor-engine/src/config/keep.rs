@@ -1,4 +1,4 @@
-//! The journal's retention, as a configuration writes it.
+//! The journal's retention, as written in a configuration.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Retention;
 
-/// Which events are kept: `"all"`, those of a time such as `"7 days"`, or a size such as `"10 GiB"`.
+/// Which events are kept: `"all"`, a maximum age such as `"7 days"`, or a maximum size such as `"10 GiB"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(from = "api::Retention", into = "api::Retention")]
 pub struct Keep(pub Retention);

@@ -1,4 +1,4 @@
-//! Configuration from text: TOML, YAML or JSON, with errors that name the place and the remedy.
+//! Configuration files in TOML, YAML or JSON, with errors that give the location and a fix.
 //!
 //! ```
 //! use disruptor_engine::config::{ByteSize, Document, TimeSpan};
@@ -22,10 +22,10 @@
 //! | module | purpose |
 //! |---|---|
 //! | `text` | decodes files as people save them |
-//! | `format` | decides the format, and parses each into the same tree |
-//! | `node` | the tree, in which every key and value has its place |
+//! | `format` | detects the format, and parses each into the same tree |
+//! | `node` | the tree, in which every key and value has its location |
 //! | `read` | reads any `T: Deserialize` from the tree |
-//! | `document` | connects these |
+//! | `document` | ties these together |
 //! | `keep` | retention; the other units are in `disruptor-api` |
 //! | `engine` | the configuration of an [`Engine`](crate::Engine) |
 
@@ -59,7 +59,7 @@ pub fn closest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>)
     distances.filter(|(distance, _)| *distance <= most).min_by_key(|(distance, _)| *distance).map(|it| it.1)
 }
 
-/// Returns names in backticks, with commas and a last "and".
+/// Formats names as a list in backticks, with "and" before the last one.
 pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let names: Vec<_> = names.into_iter().map(|name| format!("`{name}`")).collect();
     match &names[..] {

@@ -1,8 +1,10 @@
-//! The tree into which all formats are parsed. Every key and value has its place in the text.
+//! The tree into which all formats are parsed. Every key and value has its byte range in the source.
 
 use std::ops::Range;
 
-/// A value with its place.
+use disruptor_api::renamed;
+
+/// A value with its byte range.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) range: Range<usize>,
@@ -18,7 +20,7 @@ pub(super) enum Value {
     Text(String),
     List(Vec<Node>),
     Table(Vec<Entry>),
-    /// A part with a mistake that is already reported.
+    /// A value whose error has already been reported.
     Removed,
 }
 
@@ -30,16 +32,18 @@ pub(super) struct Entry {
 }
 
 impl Node {
-    /// Returns the node at a JSON pointer, with the range of its key. Where the pointer leads to nothing,
-    /// returns the last node on its way.
+    /// Returns the node at a JSON pointer, with the range of its key. If there is no such node, returns its
+    /// closest existing ancestor.
     pub(super) fn find(&self, pointer: &str) -> Found<'_> {
         let mut found = Found { node: self, key_range: None, is_exact: true };
         for segment in segments(pointer) {
             let next = match &found.node.value {
-                Value::Table(entries) => entries
-                    .iter()
-                    .find(|entry| entry.key == segment)
-                    .map(|entry| (&entry.value, Some(&entry.key_range))),
+                Value::Table(entries) => {
+                    let named = |key: &str| entries.iter().find(|entry| entry.key == key);
+                    // The pointer and the document may use different names for a renamed key.
+                    let alias = || named(renamed::new_name(&segment).or(renamed::old_name(&segment))?);
+                    named(&segment).or_else(alias).map(|entry| (&entry.value, Some(&entry.key_range)))
+                }
                 Value::List(items) => {
                     segment.parse().ok().and_then(|index: usize| items.get(index)).map(|item| (item, None))
                 }
@@ -72,7 +76,7 @@ impl Node {
         !pointer.is_empty() && !matches!(std::mem::replace(&mut node.value, Value::Removed), Value::Removed)
     }
 
-    /// Whether a direct part of this node was removed.
+    /// Whether a direct child of this node was removed.
     pub(super) fn has_removed_parts(&self) -> bool {
         match &self.value {
             Value::List(items) => items.iter().any(|item| matches!(item.value, Value::Removed)),

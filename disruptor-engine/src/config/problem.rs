@@ -1,12 +1,12 @@
-//! A mistake in a text, with its place and its remedy.
+//! An error in a configuration, with its location and a hint.
 
 use std::fmt;
 
 use disruptor_api as api;
 use serde::{Deserialize, Serialize};
 
-/// A mistake in a text, with its place and its remedy. It prints as `FILE:LINE:COLUMN: text`, with the help
-/// on the next line. [`disruptor_api::Problem`] is the same with a code.
+/// An error in a configuration, with its location and a hint. It prints as `FILE:LINE:COLUMN: text`, with the
+/// hint on the next line. [`disruptor_api::Problem`] also has a code.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {
@@ -26,42 +26,43 @@ pub struct Problem {
     /// The column, counted from 1 in characters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub column: Option<u32>,
-    /// The place as a JSON pointer, such as `/stages/check/filter`.
+    /// The location as a JSON pointer, such as `/stages/check/filter`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(example = "/retenton"))]
     pub pointer: Option<String>,
-    /// Where in the value's text the mistake begins, in bytes.
+    /// The byte offset of the error within the value.
     #[serde(skip)]
     pub offset: Option<u32>,
 }
 
 impl Problem {
-    /// Creates a problem without a place or a remedy.
+    /// Creates a problem without a location or a hint.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), ..Self::default() }
     }
 
-    /// Sets the remedy.
+    /// Sets the hint.
     #[must_use]
     pub fn help(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
     }
 
-    /// Sets the place, as a JSON pointer. [`Document::locate`](super::Document::locate) adds file and line.
+    /// Sets the location, as a JSON pointer. [`Document::locate`](super::Document::locate) adds the file and
+    /// line.
     #[must_use]
     pub fn at(self, pointer: impl Into<String>) -> Self {
         Self { pointer: Some(pointer.into()), ..self }
     }
 
-    /// Says that the text is a part of a larger one, at this JSON pointer.
+    /// Prefixes the location with the JSON pointer of an enclosing value.
     #[must_use]
     pub fn within(self, pointer: &str) -> Self {
         let inner = self.pointer.as_deref().unwrap_or_default();
         Self { pointer: Some(format!("{pointer}{inner}")), ..self }
     }
 
-    /// Sets where in the value's text the mistake begins, in bytes.
+    /// Sets the byte offset of the error within the value.
     #[must_use]
     pub fn offset(self, offset: usize) -> Self {
         Self { offset: u32::try_from(offset).ok(), ..self }
@@ -91,10 +92,10 @@ impl From<Problem> for api::Problem {
 
 impl std::error::Error for Problem {}
 
-/// Why a configuration can't be used, with every mistake in it.
+/// All errors in an invalid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The mistakes; at least one.
+    /// The errors; there is at least one.
     pub problems: Vec<Problem>,
 }
 

@@ -1,9 +1,9 @@
-//! Reads any `T: Deserialize` from the tree. Errors know their place.
+//! Deserializes any `T: Deserialize` from the tree, and records the location of each error.
 
 use std::fmt;
 use std::ops::Range;
 
-use disruptor_api::{Code, Problem, build};
+use disruptor_api::{Code, Problem, build, renamed};
 use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, Expected, IntoDeserializer,
@@ -14,17 +14,18 @@ use serde::forward_to_deserialize_any;
 use super::node::{Entry, Node, Value, segment};
 use super::{closest, list};
 
-/// The number of mistakes after which reading stops.
-const MOST_FAULTS: usize = 100;
+/// Reading stops after this many errors.
+const MAX_FAULTS: usize = 100;
 
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub(super) text: &'a str,
-    /// YAML has texts without quotes, which may look like numbers.
+    /// YAML has unquoted strings, which may look like numbers.
     pub(super) is_yaml: bool,
 }
 
-/// Reads a value, or returns every mistake: after each one, it continues without the wrong part.
+/// Deserializes a value, or returns every error. After each error, it removes the invalid value and tries
+/// again.
 pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Result<T, Vec<Fault>> {
     let mut fault = match T::deserialize(Reader { node: root, source }) {
         Ok(value) => return Ok(value),
@@ -33,11 +34,11 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
     let (mut faults, mut left) = (Vec::new(), root.clone());
     loop {
         let pointer = fault.0.pointer.clone();
-        // A part that was removed may be missing now, which is no new mistake.
+        // Removing a value can cause a "missing key" error, which must not be reported.
         if !left.find(&pointer).node.has_removed_parts() {
             faults.push(fault);
         }
-        if faults.len() == MOST_FAULTS || !left.remove(&pointer) {
+        if faults.len() == MAX_FAULTS || !left.remove(&pointer) {
             return Err(faults);
         }
         match T::deserialize(Reader { node: &left, source }) {
@@ -47,17 +48,17 @@ pub(super) fn read<T: DeserializeOwned>(root: &Node, source: Source<'_>) -> Resu
     }
 }
 
-/// A mistake that serde found. It is boxed, because every step of reading returns it.
+/// A deserialization error. It is boxed, because every step of deserializing returns it.
 #[derive(Debug)]
-pub(super) struct Fault(Box<Mistake>);
+pub(super) struct Fault(Box<Details>);
 
 #[derive(Debug)]
-struct Mistake {
+struct Details {
     code: Code,
     text: String,
     help: Option<String>,
     pointer: String,
-    /// The place, if it isn't that of the value at `pointer`.
+    /// The byte range of the error, if it differs from that of the value at `pointer`.
     range: Option<Range<usize>>,
     unknown_key: Option<(String, &'static [&'static str])>,
 }
@@ -65,29 +66,29 @@ struct Mistake {
 impl Fault {
     fn new(text: String, help: Option<String>) -> Self {
         let code = Code::InvalidValue;
-        Self(Box::new(Mistake { code, text, help, pointer: String::new(), range: None, unknown_key: None }))
+        Self(Box::new(Details { code, text, help, pointer: String::new(), range: None, unknown_key: None }))
     }
 
-    /// Adds the key or index of the part in which the mistake is.
+    /// Prefixes the pointer with the key or index of the value that contains the error.
     fn within(mut self, key: &str) -> Self {
         self.0.pointer.insert_str(0, &segment(key));
         self
     }
 
-    /// Says that the mistake is in the key of this entry, not in its value.
+    /// Locates the error at this entry's key instead of its value.
     fn in_key(mut self, entry: &Entry) -> Self {
         self.0.range = Some(entry.key_range.clone());
         self.within(&entry.key)
     }
 
-    /// Returns the place, if it isn't that of the value at the pointer.
+    /// Returns the byte range of the error, if it differs from that of the value at the pointer.
     pub(super) fn take_range(&mut self) -> Option<Range<usize>> {
         self.0.range.take()
     }
 
-    /// `absent` has keys that don't exist on purpose, with the reasons.
+    /// `absent` lists the keys that are deliberately unsupported, with the reasons.
     pub(super) fn into_problem(self, absent: &[(&str, &str)]) -> Problem {
-        let Mistake { code, text, help, pointer, unknown_key, .. } = *self.0;
+        let Details { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
             None => help,
             Some((key, known)) => absent
@@ -104,10 +105,20 @@ impl Fault {
 
 fn suggest(written: &str, known: &[&str]) -> Option<String> {
     match closest(written, known.iter().copied()) {
-        Some(closest) => Some(format!("write `{closest}`")),
+        Some(closest) => Some(format!("write `{}`", newer(closest, known).unwrap_or(closest))),
         None if known.is_empty() => None,
-        None => Some(format!("choose from {}", list(known.iter().copied()))),
+        None => Some(format!("choose from {}", choices(known))),
     }
+}
+
+/// Returns the new name of a key, if it has been renamed and the type accepts that name.
+fn newer(key: &str, known: &[&str]) -> Option<&'static str> {
+    renamed::new_name(key).filter(|new| known.contains(new))
+}
+
+/// Lists the keys or variants of a type, without their old names.
+fn choices(known: &[&str]) -> String {
+    list(known.iter().copied().filter(|key| newer(key, known).is_none()))
 }
 
 impl fmt::Display for Fault {
@@ -136,7 +147,7 @@ impl Error for Fault {
             }
             Unexpected::Str(text) if expected == "a list" => Some(format!("put it in brackets: [{text:?}]")),
             Unexpected::Signed(_) | Unexpected::Unsigned(_) | Unexpected::Float(_) | Unexpected::Bool(_)
-                if expected == "a text" =>
+                if expected == "a string" =>
             {
                 Some(format!("write \"{}\"", Found(found)))
             }
@@ -150,7 +161,7 @@ impl Error for Fault {
     }
 
     fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Self {
-        Self::new(format!("there is no `{variant}` here"), suggest(variant, expected))
+        Self::new(format!("`{variant}` is not a valid choice"), suggest(variant, expected))
     }
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
@@ -166,21 +177,28 @@ impl Error for Fault {
     }
 
     fn duplicate_field(field: &'static str) -> Self {
-        Self::new(format!("the key `{field}` is here twice"), Some("remove one of them".to_owned()))
+        // The parsers reject a key that is repeated literally, so this is a key next to its alias.
+        let (text, help) = match renamed::new_name(field) {
+            Some(new) => {
+                (format!("both `{new}` and its old name `{field}` are set"), format!("remove `{field}`"))
+            }
+            None => (format!("the key `{field}` is here twice"), "remove one of them".to_owned()),
+        };
+        Self::new(text, Some(help))
     }
 }
 
-/// Says in words of a configuration what serde expects in words of Rust.
+/// Translates the Rust type that serde expects into the terms of a configuration file.
 fn describe(expected: &str) -> String {
     let whole = |most: u128| format!("a whole number from 0 to {most}");
     match expected {
         "u8" => whole(u8::MAX.into()),
         "u16" => whole(u16::MAX.into()),
         "u32" => whole(u32::MAX.into()),
-        "u64" | "usize" => "a whole number from 0".to_owned(),
+        "u64" | "usize" => "a whole number, 0 or more".to_owned(),
         "i8" | "i16" | "i32" | "i64" | "isize" | "i128" | "u128" => "a whole number".to_owned(),
         "f32" | "f64" => "a number".to_owned(),
-        "a string" | "string" => "a text".to_owned(),
+        "string" => "a string".to_owned(),
         "a boolean" => "true or false".to_owned(),
         "a sequence" => "a list".to_owned(),
         "a map" => "a table of keys".to_owned(),
@@ -219,7 +237,7 @@ impl<'a> Reader<'a> {
         Self { node, ..self }
     }
 
-    /// Visits a text. In YAML that is also a number without quotes.
+    /// Visits a string. In YAML, an unquoted number or boolean also counts as one.
     fn visit_text<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match &self.node.value {
             Value::Integer(_) | Value::Float(_) | Value::Bool(_) if self.source.is_yaml => {
@@ -315,10 +333,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
                     (_, second) => {
                         let found = if second.is_some() { "several keys" } else { "no key" };
                         let text = format!("expected a table with one key, found {found}");
-                        Err(Fault::new(
-                            text,
-                            Some(format!("choose one of {}", list(variants.iter().copied()))),
-                        ))
+                        Err(Fault::new(text, Some(format!("choose one of {}", choices(variants)))))
                     }
                 }
             }

@@ -1,13 +1,14 @@
-//! Text as people save it: with a byte order mark, in UTF-16, or with the line ends of another system.
+//! Decodes text files as editors save them: with a byte order mark, in UTF-16, or with any style of line
+//! ending.
 
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 
 use super::{ConfigError, Problem};
 
-/// Returns the text with `\n` as its only line end.
+/// Decodes the bytes, and normalizes line endings to `\n`.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
     let (encoding, bom) = match bytes {
-        // The text begins with an ASCII character, so a zero beside it means UTF-16.
+        // A configuration begins with an ASCII character, so a zero byte next to it means UTF-16.
         [1..=255, 0, ..] => (UTF_16LE, 0),
         [0, 1..=255, ..] => (UTF_16BE, 0),
         _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
@@ -21,7 +22,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
 
 fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
     let Some(chunk) = bytes.utf8_chunks().next().filter(|_| encoding == UTF_8) else {
-        return Problem::new("the text is neither UTF-8 nor whole UTF-16");
+        return Problem::new("the text is neither UTF-8 nor valid UTF-16");
     };
     let (line, column) = place(chunk.valid(), chunk.valid().len());
     let text = format!("the byte {:#04x} is not valid UTF-8", chunk.invalid()[0]);
@@ -60,14 +61,14 @@ pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
     if let Some(at) = source.find(value) {
         return at + start;
     }
-    // Formats join and indent lines, but keep everything else.
+    // Parsers fold lines and strip indentation, but preserve all other characters.
     let (dense, places) = without_spaces(source);
     let before = without_spaces(&value[..boundary(value, start)]).0.len();
     let found = dense.find(&without_spaces(value).0).and_then(|at| places.get(at + before));
     found.copied().unwrap_or(0)
 }
 
-/// Returns a text without white space, and for each of its bytes the place in the original.
+/// Removes the whitespace from a string, and returns the original offset of each remaining byte.
 fn without_spaces(text: &str) -> (String, Vec<usize>) {
     let (mut dense, mut places) = (String::new(), Vec::new());
     for (at, letter) in text.char_indices().filter(|(_, letter)| !letter.is_whitespace()) {
@@ -77,13 +78,13 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
     (dense, places)
 }
 
-/// Returns what to do about a character that a parser has refused, if it looks like another one.
+/// Returns a hint if the character that a parser rejected looks like a valid one.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
     // Parsers may report the character before or after.
     let near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
     near.filter_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {
-            Some("replace the curly quotes by straight ones: \" or '")
+            Some("replace the curly quotes with straight ones: \" or '")
         }
         '\u{A0}' | '\u{2007}' | '\u{202F}' | '\u{3000}' => {
             Some("replace the unusual space, which looks like an ordinary one")

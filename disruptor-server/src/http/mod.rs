@@ -60,6 +60,38 @@ impl utoipa::Modify for Token {
     }
 }
 
+/// Adds the new names of keys, which the derived schemas lack.
+struct RenamedKeys;
+
+impl utoipa::Modify for RenamedKeys {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        use utoipa::openapi::{RefOr, Schema};
+        let schemas = &mut api.components.get_or_insert_default().schemas;
+        for &(owner, old, new) in disruptor_api::renamed::KEYS {
+            let description = match schemas.get_mut(owner) {
+                Some(RefOr::T(Schema::Object(object))) => {
+                    object.properties.insert(new.to_owned(), object.properties[old].clone());
+                    &mut object.description
+                }
+                Some(RefOr::T(Schema::OneOf(variants))) => {
+                    let renamed = variants.items.iter().find_map(|variant| {
+                        let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
+                        let value = object.properties.remove(old)?;
+                        object.properties.insert(new.to_owned(), value);
+                        object.required = vec![new.to_owned()];
+                        Some(RefOr::T(Schema::Object(object)))
+                    });
+                    variants.items.extend(renamed);
+                    &mut variants.description
+                }
+                _ => continue,
+            };
+            let note = format!("\n\nRequests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
+            description.get_or_insert_default().push_str(&note);
+        }
+    }
+}
+
 /// Declares the router and the OpenAPI description from one table. The server reads the description from its
 /// file, so the code that builds it stays out of the program.
 macro_rules! routes {
@@ -80,7 +112,7 @@ macro_rules! routes {
             ),
             paths($($module::$function),*),
             security((), ("token" = [])),
-            modifiers(&Token),
+            modifiers(&Token, &RenamedKeys),
         )]
         struct Api;
 

@@ -83,6 +83,7 @@ keys! {
         gossip_interval: Option<TimeSpan>,
         /// How long a server that missed a probe has to refute the suspicion before it is declared down. The
         /// default is 5 s.
+        #[serde(alias = "suspicion_timeout")]
         suspicion: Option<TimeSpan>,
         /// The URLs of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. A URL can include
         /// credentials: `nats://user:password@host` or `nats://token@host`.

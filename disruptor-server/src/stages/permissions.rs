@@ -24,6 +24,7 @@ pub struct Allowed {
     pub directories: Vec<PathBuf>,
     /// Files in PEM format with certificates of authorities that `http` and `nats` stages trust besides
     /// Mozilla's list, such as that of your company.
+    #[serde(alias = "ca_files")]
     pub authorities: Vec<PathBuf>,
     /// The programs that `exec` stages may run, by name, each with its arguments:
     /// `score: [/usr/local/bin/score, --fast]`.
@@ -73,7 +74,7 @@ impl Permissions {
                 Ok(certificates) => authorities.extend(certificates),
                 Err(reason) => {
                     let text = format!("cannot read certificates from {}: {reason}", path.display());
-                    problems.push(Problem::new(text).at(format!("/authorities/{index}")));
+                    problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
                 }
             }
         }

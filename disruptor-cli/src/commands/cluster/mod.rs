@@ -1,6 +1,6 @@
 //! `disruptor cluster`: the other servers, and who leads which pipeline.
 
-mod trial;
+mod demo;
 
 use clap::Subcommand;
 use disruptor_client::api::Replica;
@@ -64,7 +64,8 @@ Use it only when an alert asks for it: events that only other servers have leave
     },
     /// Let the target server hand over its pipelines, and leave the cluster until it starts again
     Leave,
-    Trial(trial::Trial),
+    #[command(visible_alias = "trial")]
+    Demo(demo::Demo),
 }
 
 impl Cluster {
@@ -108,7 +109,7 @@ impl Cluster {
                 let node = client()?.pipeline(&pipeline).resolve()?.node;
                 anstream::eprintln!("`{pipeline}` resumes with the events of `{node}`, which leads it");
             }
-            Self::Trial(trial) => trial.run()?,
+            Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {
                 show(shared.output, &json!(client()?.join_cluster(&seed)?.members), MEMBERS)?
             }

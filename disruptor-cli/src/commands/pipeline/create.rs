@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use disruptor_client::{Definition, PipelineDetails};
+use disruptor_client::{Definition, Error, PipelineDetails, api};
 use disruptor_engine::config::Document;
 
 use crate::client::Client;
@@ -55,9 +55,14 @@ impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, Failure> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
-            return client
-                .create_from(&text)
-                .map_err(|error| Failure::from(error).in_document(&document, ""));
+            // The text is sent as it is, so that errors have exact columns. A server that predates the new
+            // name of a key gets the definition again, serialized with the old names.
+            let created =
+                client.create_from(&text).or_else(|error| match document.get::<api::Definition>() {
+                    Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),
+                    _ => Err(error),
+                });
+            return created.map_err(|error| Failure::from(error).in_document(&document, ""));
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
         let mut definition = Definition::new(self.name.unwrap_or_default());
@@ -79,6 +84,12 @@ impl Create {
         }
         client.create(&definition).map_err(|error| Failure::from(error).without_lines())
     }
+}
+
+fn is_about_new_name(error: &Error) -> bool {
+    let Error::Refused(refusal) = error else { return false };
+    let mut keys = refusal.problems.iter().filter_map(|it| it.pointer.as_deref()?.rsplit('/').next());
+    keys.any(|key| api::renamed::old_name(key).is_some())
 }
 
 /// Reads a definition from a file, or from the standard input for `-`.

@@ -50,12 +50,12 @@ pub(crate) enum Pipeline {
     /// Draw the stages of a pipeline and their order
     #[command(after_help = "Examples:
   disruptor pipeline graph orders
-  disruptor pipeline graph orders --as svg > orders.svg")]
+  disruptor pipeline graph orders --format svg > orders.svg")]
     Graph {
         /// The pipeline's name
         name: String,
         /// The format of the drawing
-        #[arg(long = "as", value_name = "FORM", value_enum, default_value_t = Form::Text)]
+        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT", value_enum, default_value_t = Form::Text)]
         form: Form,
     },
     /// Tell whether a pipeline takes events and its stages run

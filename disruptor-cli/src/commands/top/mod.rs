@@ -32,8 +32,8 @@ const FIELDS: &[&str] =
   disruptor top --once -o json      the figures of one second, for programs")]
 pub(crate) struct Top {
     /// The seconds between two looks
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
-    every: f64,
+    #[arg(long, visible_alias = "every", value_name = "SECONDS", default_value_t = 1.0)]
+    interval: f64,
     /// Print the figures once, and end; so does an output that isn't a terminal
     #[arg(long)]
     once: bool,
@@ -45,10 +45,10 @@ type Look = Result<Figures, Failure>;
 
 impl Top {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        if !(0.1..=3600.0).contains(&self.every) {
-            return Err(Failure::usage("`--every` must be from 0.1 to 3600 seconds"));
+        if !(0.1..=3600.0).contains(&self.interval) {
+            return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
-        let every = Duration::from_secs_f64(self.every);
+        let every = Duration::from_secs_f64(self.interval);
         let client = client::connect(shared)?;
         let mut sampler = Sampler::default();
         sampler.add(self.limits.ask(&client)?);

@@ -1,4 +1,4 @@
-//! `disruptor cluster trial`: a whole cluster on this machine.
+//! `disruptor cluster demo`: a whole cluster on this machine.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -29,12 +29,12 @@ const POLL: Duration = Duration::from_millis(100);
 /// Start three servers and three nats-servers on this machine, to try a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  disruptor cluster trial
-  disruptor cluster trial --nats-server ~/bin/nats-server --port 9001
+  disruptor cluster demo
+  disruptor cluster demo --nats-server ~/bin/nats-server --port 9001
 
 The cluster has a `quorum` pipeline `orders`. Kill any of its processes to see a failover: it restarts \
-after 10 s. Ctrl-C ends all of them, and the data stays for the next trial.")]
-pub(crate) struct Trial {
+after 10 s. Ctrl-C ends all of them, and the data stays for the next run.")]
+pub(crate) struct Demo {
     /// The program nats-server
     #[arg(long, value_name = "PATH", env = "NATS_SERVER", hide_env_values = true)]
     #[arg(default_value = "nats-server")]
@@ -47,7 +47,7 @@ pub(crate) struct Trial {
     port: u16,
 }
 
-impl Trial {
+impl Demo {
     pub(super) fn run(self) -> Result<(), Failure> {
         let unusable = |error: io::Error| {
             Failure::new(Code::Failed, format!("cannot use {}: {error}", self.data.display()))
@@ -55,7 +55,7 @@ impl Trial {
         };
         fs::create_dir_all(&self.data).map_err(unusable)?;
         let lock = File::create(self.data.join("lock")).map_err(unusable)?;
-        lock.try_lock().map_err(|_| unusable(io::Error::other("another trial runs there")))?;
+        lock.try_lock().map_err(|_| unusable(io::Error::other("another demo is running there")))?;
         let mut processes = self.configure(&self.ports()?).map_err(unusable)?;
         let group = Group::new()
             .map_err(|error| Failure::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
@@ -159,7 +159,7 @@ fn wait_until_it_works(processes: &mut [Process]) -> Result<(), Failure> {
         (Instant::now() + START_TIMEOUT, Definition::new("orders").consistency("quorum"));
     for index in NODES.len()..processes.len() {
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
-        // An earlier trial may have given it another definition.
+        // An earlier run may have given it another definition.
         while let Some(error) = client.create(&orders).err().filter(|error| error.status() != Some(409)) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
