@@ -11,34 +11,34 @@ use crate::output::Format;
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Options for all commands")]
 pub(crate) struct Shared {
-    /// The server's address [default: that of the present context, or http://127.0.0.1:8080]
+    /// The server's URL [default: the current context, or http://127.0.0.1:8080]
     #[arg(long, global = true, env = "DISRUPTOR_URL", hide_env_values = true)]
     pub(crate) url: Option<String>,
     /// The token for the server
     #[arg(long, global = true, env = "DISRUPTOR_TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
-    /// A file with the certificates to trust, for a server with a certificate of your own
+    /// A PEM file with the certificates to trust, for a self-signed certificate or a private CA
     #[arg(long, global = true, value_name = "FILE", env = "DISRUPTOR_CA", hide_env_values = true)]
     pub(crate) ca: Option<PathBuf>,
-    /// A server that `disruptor context` knows, by its name
+    /// The name of a stored server (see `disruptor context`)
     #[arg(long, global = true, value_name = "NAME", env = "DISRUPTOR_CONTEXT", hide_env_values = true)]
     pub(crate) context: Option<String>,
-    /// How to print results
+    /// The output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     pub(crate) output: Format,
-    /// The options that were given as such, and not through a variable.
+    /// The options that were given on the command line, as opposed to an environment variable.
     #[arg(skip)]
     typed: Vec<&'static str>,
 }
 
 impl Shared {
-    /// Remembers which options were typed.
+    /// Records which options were given on the command line.
     pub(crate) fn note_origins(&mut self, matches: &ArgMatches) {
         let is_typed = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
         self.typed = ["url", "token", "ca", "context"].into_iter().filter(is_typed).collect();
     }
 
-    /// Whether an option was given as such, and not through a variable.
+    /// Whether an option was given on the command line, as opposed to an environment variable.
     pub(crate) fn is_typed(&self, option: &str) -> bool {
         self.typed.contains(&option)
     }
@@ -50,7 +50,7 @@ mod tests {
 
     use crate::commands::Arguments;
 
-    /// Appends the help of a command and of those below it.
+    /// Appends the help of a command and of its subcommands.
     fn help(command: &mut Command, name: &str, all: &mut String) {
         let text = command.render_long_help().to_string();
         assert!(text.contains("\nExample"), "`{name}` has no example");
@@ -67,7 +67,7 @@ mod tests {
         command.build();
         let mut all = String::new();
         help(&mut command, "disruptor", &mut all);
-        // Each help ends with the options for all commands, which are shown once.
+        // Every help text ends with the global options. The snapshot shows them only once.
         let shared = "Options for all commands:";
         let mut shown = String::new();
         for (number, text) in all.split("$ disruptor").enumerate().skip(1) {

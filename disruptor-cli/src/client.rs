@@ -1,4 +1,4 @@
-//! The connection to the server that the options name.
+//! Connects to the server that the options select.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -10,14 +10,14 @@ use crate::arguments::Shared;
 use crate::contexts::Target;
 use crate::failure::Failure;
 
-/// Connects to the server. Its first failure ends the command.
+/// Returns a client that doesn't retry: the first failure ends the command.
 pub(crate) fn connect(shared: &Shared) -> Result<Client, Failure> {
     Ok(builder(&Target::of(shared)?).build()?)
 }
 
-/// Connects to the server, and waits for this time when it is restarted or busy.
+/// Returns a client that retries for this long while the server is restarting or busy.
 pub(crate) fn connect_patiently(shared: &Shared, patience: Duration) -> Result<Client, Failure> {
-    // A wait consists of several pauses, and is told once.
+    // An outage causes several retries, but is reported only once.
     let last = Mutex::new(None::<Instant>);
     let tell = move |error: &Error| {
         let Ok(mut last) = last.lock() else { return };

@@ -1,4 +1,4 @@
-//! The servers that the user has stored, with their tokens, and which of all settings counts.
+//! The stored servers and their tokens, and the precedence of options, variables and contexts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::arguments::Shared;
 use crate::failure::{Code, Failure};
 
-/// The address of a server on this machine.
+/// The URL that is used when nothing selects a server.
 const DEFAULT: &str = "http://127.0.0.1:8080";
 
-/// A server by its name.
+/// A stored server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Context {
     pub(crate) url: String,
@@ -28,7 +28,7 @@ pub(crate) struct Context {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Contexts {
-    /// The one that commands use by default.
+    /// The context that commands use by default.
     pub(crate) current: Option<String>,
     pub(crate) contexts: BTreeMap<String, Context>,
 }
@@ -64,7 +64,7 @@ impl Contexts {
     pub(crate) fn read() -> Result<Self, Failure> {
         match path() {
             Ok(path) => Self::read_from(&path),
-            // Only commands that store something need a place.
+            // Only commands that store a context need the file's path.
             Err(_) => Ok(Self::default()),
         }
     }
@@ -81,7 +81,7 @@ impl Contexts {
         }
     }
 
-    /// Stores all contexts, so that only the user can read their tokens.
+    /// Writes all contexts to a file that only the user can read, because it has tokens.
     pub(crate) fn write(&self) -> Result<(), Failure> {
         self.write_to(&path()?)
     }
@@ -110,7 +110,7 @@ impl Contexts {
 }
 
 impl Target {
-    /// Decides which server the options, the variables and the contexts mean.
+    /// Resolves the options, environment variables and contexts to one server.
     pub(crate) fn of(shared: &Shared) -> Result<Self, Failure> {
         Self::choose(shared, Contexts::read)
     }
@@ -126,7 +126,7 @@ impl Target {
                 format!("variable DISRUPTOR_{}", option.to_uppercase())
             }
         };
-        // What was typed counts more than variables, and an address more than the name of a context.
+        // Options override environment variables, and a URL overrides the name of a context.
         let has_address = shared.url.is_some() && (shared.is_typed("url") || !shared.is_typed("context"));
         let stored = if has_address {
             None
@@ -145,7 +145,8 @@ impl Target {
             };
             return Ok(Self { url, token, ca });
         };
-        // A variable with a token belongs to another server, unless the context has none.
+        // A token from the environment may be meant for another server, so it is used only if the context has
+        // none.
         let own = |typed: &str| !shared.is_typed(typed);
         let stored_token = context.token.filter(|_| own("token"));
         let stored_ca = context.ca.filter(|_| own("ca"));

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// Each command, and what to type.
+/// Each command with its example.
 const EXAMPLES: &[(&str, &str)] = &[
     ("event", "disruptor event publish orders '{\"quantity\": 5}'\n  disruptor event read orders --follow"),
     ("pipeline", "disruptor pipeline create orders\n  disruptor pipeline get orders"),
@@ -37,7 +37,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("context remove", "disruptor context remove production"),
 ];
 
-/// Adds examples to the help of the commands below this one, whose path begins with `path`.
+/// Adds examples to the help of all subcommands of the command at `path`.
 pub(crate) fn add(command: Command, path: &str) -> Command {
     command.mut_subcommands(|below| {
         let path = format!("{path} {}", below.get_name()).trim_start().to_owned();

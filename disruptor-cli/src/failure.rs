@@ -11,9 +11,9 @@ use disruptor_engine::config::{ConfigError, Document};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
     Failed = 1,
-    /// The arguments, a configuration or a definition are wrong.
+    /// The arguments, a configuration or a definition are invalid.
     Usage = 2,
-    /// No server can be reached, or it can't do this now.
+    /// The server is unreachable or temporarily unavailable.
     Unavailable = 3,
     /// The token is missing, or doesn't allow this.
     Denied = 4,
@@ -33,7 +33,7 @@ pub(crate) struct Failure {
     text: String,
     help: Option<String>,
     pub(crate) code: Code,
-    /// The number of events that were published all the same.
+    /// The number of events that were published before the error.
     pub(crate) stored: u64,
     problems: Vec<Problem>,
     is_broken_pipe: bool,
@@ -59,7 +59,7 @@ impl Failure {
         self
     }
 
-    /// Drops the lines of errors in a definition that the user has never seen as text.
+    /// Removes line numbers from the errors, for a definition that was built from flags.
     pub(crate) fn without_lines(mut self) -> Self {
         self.problems.iter_mut().for_each(|problem| problem.line = None);
         self
@@ -122,7 +122,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Returns a hint that names commands and options, for errors whose own hint names routes or methods.
+/// Returns a hint in terms of commands and options, to replace one that names routes or client methods.
 fn hint(error: &Error) -> Option<String> {
     use api::Code::*;
     let Error::Refused(refusal) = error else {

@@ -1,4 +1,4 @@
-//! The program `disruptor`: serves durable event streams, and talks to such servers.
+//! The `disruptor` binary: a server for durable event streams, and the CLI that talks to it.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -27,7 +27,7 @@ use commands::Arguments;
 fn main() -> ExitCode {
     match commands::run(Arguments::read()) {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader has seen enough: `disruptor event read orders | head`.
+        // The reader closed the pipe, as in `disruptor event read orders | head`.
         Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
         Err(failure) => {
             failure.print();

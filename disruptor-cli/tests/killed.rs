@@ -1,5 +1,5 @@
 //! Kills the server at random moments under load. Every acknowledged event must be there afterwards, once and
-//! in order, and readers must be able to go on.
+//! in order, and readers must be able to resume.
 //!
 //! `KILLS=100 cargo test -p disruptor-cli --test killed -- --nocapture` kills it a hundred times.
 
@@ -17,16 +17,16 @@ use serde_json::Value;
 
 const EVENTS: &str = "/api/v1/disruptor/orders/events";
 
-/// The clients that publish one event after the other, and repeat a request whose answer they didn't get.
+/// The number of clients that publish single events, and retry a request whose response was lost.
 const CLIENTS: u64 = 4;
 
-/// The number of lines in a request of the client that publishes many.
+/// The number of lines per request for the client that publishes batches.
 const LINES: u64 = 500;
 
 struct Server {
     process: Child,
     address: String,
-    /// Open as long as the server writes to it.
+    /// Kept open, because the server writes to it.
     _log: BufReader<ChildStderr>,
 }
 
@@ -59,7 +59,7 @@ impl Drop for Server {
     }
 }
 
-/// Sends a request in HTTP/1.0, whose answer ends with the connection.
+/// Sends an HTTP/1.0 request, whose response ends when the connection closes.
 fn send(address: &str, request: &str, headers: &str, body: &str) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -71,7 +71,7 @@ fn send(address: &str, request: &str, headers: &str, body: &str) -> io::Result<T
     Ok(stream)
 }
 
-/// Publishes events. Returns the answer, or an error if the server was killed first.
+/// Publishes events. Returns the response, or an error if the server was killed first.
 fn publish(address: &str, headers: &str, body: &str) -> io::Result<Value> {
     let mut answer = String::new();
     send(address, &format!("POST {EVENTS}"), headers, body)?.read_to_string(&mut answer)?;
@@ -80,7 +80,7 @@ fn publish(address: &str, headers: &str, body: &str) -> io::Result<Value> {
     serde_json::from_str(body).map_err(io::Error::other)
 }
 
-/// Reads events from a sequence on, until the server is killed or `until` says so.
+/// Reads events starting at a sequence, until the server is killed or the callback stops it.
 fn follow(address: &str, from: u64, mut take: impl FnMut(u64, Value) -> bool) -> io::Result<()> {
     let stream = send(address, &format!("GET {EVENTS}?from={from}&follow=true"), "", "")?;
     let mut lines = BufReader::new(stream);
@@ -89,7 +89,7 @@ fn follow(address: &str, from: u64, mut take: impl FnMut(u64, Value) -> bool) ->
         line.clear();
     }
     line.clear();
-    // A line without an end was cut by the kill.
+    // A line without a newline was truncated by the kill.
     while lines.read_line(&mut line)? > 0 && line.ends_with('\n') {
         let event: Value = serde_json::from_str(&line)?;
         if !take(event["sequence"].as_u64().expect("a sequence"), event["data"].clone()) {
@@ -102,7 +102,7 @@ fn follow(address: &str, from: u64, mut take: impl FnMut(u64, Value) -> bool) ->
 
 /// What the threads share.
 struct Shared {
-    /// The server's address, which is another one after each start.
+    /// The server's address, which changes with each start.
     address: RwLock<String>,
     stops: AtomicBool,
     /// The data of each acknowledged event, by its sequence.
@@ -136,14 +136,14 @@ fn publish_singly(shared: &Shared, client: u64) -> u64 {
                 shared.acknowledge(sequence, serde_json::from_str(&event).expect("JSON"));
                 number += 1;
             }
-            // The server isn't there.
+            // The server is down.
             Err(_) => thread::sleep(Duration::from_millis(2)),
         }
     });
     number
 }
 
-/// Publishes many events at a time. Those of a broken request may be there in part.
+/// Publishes batches. A failed request may have been stored in part.
 fn publish_lines(shared: &Shared) {
     let mut number = 0;
     shared.repeat(|address| {
@@ -159,7 +159,7 @@ fn publish_lines(shared: &Shared) {
     });
 }
 
-/// Reads live, and goes on with the next sequence after each kill.
+/// Follows the stream, and resumes at the next sequence after each kill.
 fn read_live(shared: &Shared) -> Vec<Value> {
     let mut events = Vec::new();
     shared.repeat(|address| {
@@ -226,7 +226,7 @@ fn every_acknowledged_event_survives_kills_once_and_in_order() {
     for (client, acknowledged) in (0..CLIENTS).zip(numbers) {
         let mine = events.iter().filter(|event| event["client"] == client);
         let numbers: Vec<u64> = mine.map(|event| event["number"].as_u64().expect("a number")).collect();
-        // The last request may have been stored without an answer.
+        // The last request may have been stored without a response.
         assert!(numbers.len() as u64 - acknowledged <= 1, "{acknowledged} of {}", numbers.len());
         assert!(numbers.iter().copied().eq(0..numbers.len() as u64), "client {client}: {numbers:?}");
     }

@@ -25,10 +25,10 @@ const FIELDS: &[&str] = &[
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Agent {
-    /// List the agents with their state, and what they failed at
+    /// List the agents with their state and last error
     #[command(visible_alias = "ls")]
     List,
-    /// Restart an agent, once it has handled the messages that it has
+    /// Restart an agent, once it has handled the messages that it has already received
     #[command(after_help = "Example:\n  disruptor agent restart risk")]
     Restart {
         /// The agent's name

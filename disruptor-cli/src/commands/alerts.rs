@@ -16,7 +16,7 @@ use crate::output::show;
 
 The exit code is 0 with and without alerts; `disruptor check` has the codes of a monitoring plugin.")]
 pub(crate) struct Alerts {
-    /// Only the alerts of this pipeline, and those of the server as a whole
+    /// Show only this pipeline's alerts, and server-wide ones
     pipeline: Option<String>,
 }
 

@@ -17,24 +17,24 @@ const FIELDS: &[&str] =
 
 /// Measure how fast a server stores events
 ///
-/// It publishes to a new pipeline, which it deletes at the end. Each time is that from a request to the
-/// answer that its events are on the disk.
+/// Publishes to a temporary pipeline, which is deleted at the end. Latency is measured from sending a request
+/// to the acknowledgement that its events are on disk.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor bench                              one client, one event at a time
   disruptor bench --clients 64                 many clients share the writes to the disk
   disruptor bench --clients 4 --batch 1000     the most events a second")]
 pub(crate) struct Bench {
-    /// The number of clients at a time
+    /// The number of concurrent clients
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// The number of events in a request
+    /// The number of events per request
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch: u32,
     /// The size of an event in bytes
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u32).range(16..=1_000_000))]
     size: u32,
-    /// The time to measure, in seconds
+    /// How long to run, in seconds
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
 }
@@ -71,7 +71,7 @@ impl Bench {
         show(shared.output, &row, FIELDS)
     }
 
-    /// Returns the time of each request, and that of the whole measurement in seconds.
+    /// Returns the latency of each request and the total duration, in seconds.
     fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64), Failure> {
         // `{"n":"…"}` has eight bytes around the text.
         let event = json!({"n": "x".repeat(self.size as usize - 8)}).to_string() + "\n";

@@ -1,4 +1,4 @@
-//! `disruptor support-bundle`: what others need to find a fault, in one file.
+//! `disruptor support-bundle`: collects diagnostics in one file.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -18,26 +18,26 @@ use crate::contexts::Target;
 use crate::failure::{Code, Failure};
 use crate::output::show;
 
-/// The end of the log that goes into the bundle.
+/// How much of the end of the log goes into the bundle.
 const LOG: u64 = 1 << 20;
 
-/// Write a file with everything that helps to find a fault
+/// Collect diagnostics in one file, for a support request
 ///
-/// It has versions, states, metrics and settings, but no events, tokens or other secrets. The reasons of
-/// failures can quote data, so look at them before you pass the file on.
+/// The bundle contains versions, states, metrics and settings, but no events, tokens or other secrets. Error
+/// messages can quote event data, so review them before you share the file.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   disruptor support-bundle --config /etc/disruptor.toml --log /var/log/disruptor.log")]
 pub(crate) struct Bundle {
-    /// The new file [default: disruptor-support-TIME.tar.gz]
+    /// The file to create [default: disruptor-support-TIME.tar.gz]
     file: Option<PathBuf>,
-    /// The configuration of a server on this machine
+    /// Include the settings from this server configuration file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The log of a server on this machine, whose end is added
+    /// Include the end of this log file
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// The directory for the pipelines, whose disk is measured
+    /// The data directory, whose disk is measured
     #[arg(long, value_name = "DIR", default_value = "data")]
     data: PathBuf,
 }

@@ -13,22 +13,22 @@ use crate::client;
 use crate::failure::Failure;
 use crate::output::{Format, count, plain, show};
 
-/// Tell in one line whether all pipelines work, for monitoring
+/// Report the health of all pipelines in one line, for monitoring systems
 ///
-/// It reports the server's alerts. The exit codes are those of monitoring plugins: 0 no alert, 1 a warning, 2
-/// a critical alert, 3 no server can be reached.
+/// Reports the server's alerts. The exit codes follow the convention of monitoring plugins: 0 no alert, 1 a
+/// warning, 2 a critical alert, 3 the server is unreachable.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor check
   disruptor check orders --backlog 100000 --latency 5")]
 pub(crate) struct Check {
-    /// The pipelines to look at; all, if there is none
+    /// The pipelines to check [default: all]
     pipelines: Vec<String>,
     #[command(flatten)]
     limits: Limits,
 }
 
-/// How bad something is: the exit code.
+/// The severity, which is also the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Ok,
@@ -51,7 +51,7 @@ impl Check {
         process::exit(level as i32);
     }
 
-    /// Returns what the server says, and the pipelines that were asked for and don't exist.
+    /// Returns the server's overview, and the requested pipelines that don't exist.
     fn ask(&self, client: &Client) -> Result<(Overview, Vec<&str>), disruptor_client::Error> {
         let (overview, mut missing) = (self.limits.ask(client)?, Vec::new());
         for name in
@@ -87,7 +87,7 @@ impl Check {
             return (Level::Ok, format!("{} {verb}", count(working as u64, "pipeline")));
         };
         let texts: Vec<_> = problems.into_iter().map(|(_, text)| text).collect();
-        // Monitoring systems take what follows a bar for performance data.
+        // Monitoring systems treat anything after a `|` as performance data.
         (worst, texts.join("; ").replace('|', "¦"))
     }
 }
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(check(&[]).summarize(&overview, &[]), slow);
         assert_eq!(check(&["archive"]).summarize(&overview, &[]), (Level::Ok, "1 pipeline works".to_owned()));
         assert_eq!(check(&["ticks"]).summarize(&overview, &["ticks"]).0, Level::Critical);
-        // Its kind is one that this version doesn't know.
+        // This version doesn't know the alert's kind.
         overview
             .alerts
             .insert(0, build!(Alert { level: AlertLevel::Critical, text: "no memory".to_owned() }));

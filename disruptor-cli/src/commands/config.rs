@@ -17,32 +17,32 @@ const EXAMPLE: &str = include_str!("../example.toml");
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Print a configuration with every setting, to begin with
+    /// Print an example configuration with every setting
     #[command(after_help = "Example:\n  disruptor config example > disruptor.toml")]
     Example,
-    /// Check a configuration, and show every mistake with its place
+    /// Check a configuration, and show every error with its location
     #[command(after_help = "Example:\n  disruptor config validate disruptor.toml")]
     Validate {
         /// The file, in TOML, YAML or JSON
         file: PathBuf,
     },
-    /// Show the settings that are in force, and where each comes from
+    /// Show the effective settings, and where each one comes from
     ///
-    /// Without a file, these are the settings of this program: which server it talks to.
+    /// Without a file, shows the CLI's own settings, such as the server that it connects to.
     #[command(after_help = "Examples:
   disruptor config show --origin                      which server commands talk to, and why
   disruptor config show disruptor.toml --origin       the settings of the server, with their lines")]
     Show {
-        /// The configuration of a server
+        /// A server's configuration file
         file: Option<PathBuf>,
         /// Also show where each setting comes from
         #[arg(long)]
         origin: bool,
     },
-    /// Print the JSON Schema of configurations, with which editors complete keys
+    /// Print the JSON Schema of the configuration, for completion in editors
     #[command(after_help = "Example:\n  disruptor config schema > disruptor.schema.json")]
     Schema,
-    /// Create a token, and the entry for the configuration that allows it
+    /// Create a token, and print the configuration entry that enables it
     #[command(after_help = "Example:\n  disruptor config token ci --role write")]
     Token {
         /// The name of its holder
@@ -108,7 +108,7 @@ pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, Fail
     Ok(all.into_iter().map(row).collect())
 }
 
-/// Returns the settings of this program.
+/// Returns the CLI's own settings.
 fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Failure> {
     let Target { url, token, ca } = Target::of(shared)?;
     let mut rows = vec![("url".to_owned(), url.value.into(), url.origin)];
@@ -146,10 +146,10 @@ mod tests {
         let file = directory.path().join("example.toml");
         std::fs::write(&file, EXAMPLE).expect("written");
         Server::builder().config(&file).check().expect("a right example");
-        // With the settings that are switched off.
+        // Enables the settings that are commented out.
         let mut all = String::new();
         let example = EXAMPLE.replace("-> archive >", "-> archive -> (notify, publish, large, score) >");
-        // Those files must exist.
+        // Except for `ca_files`, because those files would have to exist.
         for line in example.lines().filter(|line| !line.starts_with("#: ca_files")) {
             all += line.strip_prefix("#: ").unwrap_or(line);
             all += "\n";

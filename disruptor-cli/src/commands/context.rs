@@ -13,10 +13,10 @@ use crate::output::show;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List the servers; the present one has a `*`
+    /// List the stored servers; `*` marks the current one
     #[command(visible_alias = "ls")]
     List,
-    /// Talk to this server from now on
+    /// Make this server the default for later commands
     #[command(after_help = "Example:\n  disruptor context use prod")]
     Use {
         /// The server's name
@@ -28,7 +28,7 @@ pub(crate) enum Command {
         /// A name for the server
         name: String,
     },
-    /// Forget a server and its token
+    /// Remove a stored server and its token
     Remove {
         /// The server's name
         name: String,
@@ -62,7 +62,7 @@ impl Command {
                         .help(format!("disruptor context add {name} --url http://127.0.0.1:8080")));
                 };
                 let context = Context { url, token: shared.token.clone(), ca: shared.ca.clone() };
-                // This finds mistakes in the address.
+                // Building a client validates the URL.
                 client::builder(&target(&context)).build()?;
                 contexts.contexts.insert(name.clone(), context);
                 anstream::eprintln!("stored `{name}`; `disruptor context use {name}` talks to it");
@@ -88,14 +88,13 @@ fn target(context: &Context) -> Target {
 
 /// Check a token, and store it for later commands
 ///
-/// The token is read from the terminal or the standard input. Only you can read the file in which it is
-/// stored.
+/// The token is read from the terminal or the standard input, and stored in a file that only you can read.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor login https://events.example.com --name prod
   disruptor login < token.txt                             for the present server")]
 pub(crate) struct Login {
-    /// The server's address; without it, the present server
+    /// The server's URL [default: the current server]
     address: Option<String>,
     /// A name for the server, for `disruptor context use NAME` [default: its host]
     #[arg(long)]
@@ -141,7 +140,7 @@ impl Login {
     }
 }
 
-/// Reads a token, without showing it.
+/// Reads a token without echoing it.
 fn ask(url: &str) -> Result<String, Failure> {
     let failed = |error| Failure::new(Code::Failed, format!("cannot read the token: {error}"));
     let token = if io::stdin().is_terminal() {

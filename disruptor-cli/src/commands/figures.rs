@@ -10,13 +10,13 @@ use crate::output::plain;
 /// The row for alerts that are about no pipeline. No pipeline has this name.
 pub(crate) const SERVER: &str = "(server)";
 
-/// Compares what the server says with what it said before.
+/// Computes rates from consecutive overviews.
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
     last: Option<(Instant, Vec<PipelineStatus>)>,
 }
 
-/// The figures of all pipelines.
+/// The metrics of all pipelines.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) pipelines: Vec<Pipeline>,
@@ -29,7 +29,7 @@ pub(crate) struct Pipeline {
     pub(crate) stages: Vec<Line>,
 }
 
-/// The figures of a pipeline or a stage.
+/// The metrics of a pipeline or a stage.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Line {
     pub(crate) name: String,
@@ -48,15 +48,15 @@ pub(crate) struct Line {
 /// An alert as it is shown.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Trouble {
-    /// What it is, in one word: `slow`.
+    /// The kind of alert, in one word, such as `slow`.
     pub(crate) kind: String,
     pub(crate) is_critical: bool,
-    /// What it is, and what to do about it.
+    /// What is wrong, and what to do about it.
     pub(crate) text: String,
 }
 
 impl Trouble {
-    /// Only a served pipeline has commands that show its events.
+    /// Hints name commands that show events, so they only apply to a served pipeline.
     fn new(alert: &Alert, is_served: bool) -> Self {
         let name = alert.pipeline.as_deref().unwrap_or_default();
         let command = match (alert.kind, alert.event) {
@@ -78,7 +78,7 @@ impl Trouble {
 }
 
 impl Sampler {
-    /// Returns the figures since the last call. The first has no rates.
+    /// Returns the metrics since the last call. The first call has no rates.
     pub(crate) fn add(&mut self, overview: Overview) -> Figures {
         let now = Instant::now();
         let (then, before) = self.last.take().unwrap_or((now, Vec::new()));
@@ -94,7 +94,7 @@ impl Sampler {
             let is_served =
                 |it: &PipelineStatus| alert.pipeline.as_ref() == Some(&it.name) && it.source.is_served();
             let trouble = Trouble::new(alert, overview.pipelines.iter().any(is_served));
-            // The worst comes first.
+            // Alerts are sorted by severity, so the first one is the worst.
             figures.line_of(alert).problem.get_or_insert(trouble);
         }
         self.last = Some((now, overview.pipelines));
@@ -106,7 +106,8 @@ impl Pipeline {
     fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
         let rate =
             |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
-        // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
+        // A pipeline that can't be opened reports zero events. Once it opens, all its events would count as
+        // new.
         let last = last.filter(|last| last.state != PipelineState::Unavailable);
         let mut stages = vec![];
         for stage in &status.stages {
@@ -135,7 +136,8 @@ impl Pipeline {
 }
 
 impl Figures {
-    /// Returns the line of an alert's stage, or else that of its pipeline, which is added if there is none.
+    /// Returns the line of an alert's stage, or else of its pipeline. Adds the pipeline's line if it is
+    /// missing.
     fn line_of(&mut self, alert: &Alert) -> &mut Line {
         let name = alert.pipeline.as_deref().unwrap_or(SERVER);
         let index = self.pipelines.iter().position(|it| it.line.name == name).unwrap_or_else(|| {
@@ -203,7 +205,7 @@ pub(crate) mod tests {
         build!(Overview { pipelines, alerts: vec![alert] })
     }
 
-    /// Figures in which `orders/notify` is slow.
+    /// Metrics in which `orders/notify` is slow.
     pub(crate) fn slow_figures() -> Figures {
         let mut sampler = Sampler::default();
         sampler.add(overview(1));

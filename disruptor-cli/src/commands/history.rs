@@ -11,7 +11,7 @@ use crate::client;
 use crate::failure::Failure;
 use crate::output::{duration, short, show};
 
-/// The points of a table, unless `--points` is given.
+/// The number of points in table output, unless `--points` is given.
 const TABLE_POINTS: u64 = 12;
 
 const FIELDS: &[&str] =
@@ -26,10 +26,10 @@ const FIELDS: &[&str] =
 pub(crate) struct History {
     /// Show each stage of this pipeline
     pipeline: Option<String>,
-    /// The last day instead of the last hour
+    /// Show the last day instead of the last hour
     #[arg(long)]
     day: bool,
-    /// The maximum number of points in time [default: 12 in a table, otherwise all]
+    /// The maximum number of data points [default: 12 in a table, otherwise all]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     points: Option<u64>,
 }
@@ -75,7 +75,7 @@ fn rows(column: &str, start: &str, step_seconds: u64, all: &[Series<'_>]) -> Vec
             let [rate, backlog, p99, failed] = metrics.map(|values| Some(f64::from((*values.get(step)?)?)));
             let Some(rate) = rate else { continue };
             let time = start.map(|start| start + Duration::from_secs(step as u64 * step_seconds));
-            // A few events in a long step must not look like none.
+            // A low rate must not be rounded to zero.
             let rate = if rate > 0.0 && rate < 10.0 { format!("{rate:.3}") } else { short(rate) };
             rows.push(json!({
                 "time": time.map(|time| humantime::format_rfc3339_seconds(time).to_string()), column: name,

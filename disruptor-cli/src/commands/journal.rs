@@ -1,4 +1,4 @@
-//! `disruptor journal`: works on the files of a pipeline, also when no server runs.
+//! `disruptor journal`: works directly on the files of a pipeline, with or without a running server.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -11,9 +11,9 @@ use crate::arguments::Shared;
 use crate::failure::{Code, Failure};
 use crate::output::{Format, YamlList, plain};
 
-/// Look at the files of a pipeline, copy its events, and repair it, without a server
+/// Inspect, export and repair the files of a pipeline, without a server
 ///
-/// The directory is that of a pipeline in the server's data, or of any journal.
+/// DIRECTORY is a pipeline's directory inside the server's data directory, or any other journal.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor journal verify data/orders
@@ -50,7 +50,7 @@ impl Journal {
     }
 }
 
-/// Returns the directory of the journal, and whether it is that of a stream.
+/// Returns the journal's directory, and whether the journal belongs to a stream.
 fn journal_in(directory: &Path) -> (PathBuf, bool) {
     for inside in ["stream/journal", "journal"] {
         let found = directory.join(inside);

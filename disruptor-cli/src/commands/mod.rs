@@ -56,7 +56,7 @@ impl Arguments {
         examples::add(Self::command(), "")
     }
 
-    /// Reads the arguments of this process. Ends it if they are wrong, or ask for help.
+    /// Parses the process's arguments. Exits if they are invalid or ask for help.
     pub(crate) fn read() -> Self {
         let matches = Self::with_examples().get_matches();
         let mut arguments = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -65,7 +65,7 @@ impl Arguments {
     }
 }
 
-/// The commands. Those that are needed at night come first.
+/// The commands. The ones needed during an incident come first.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Serve(serve::Serve),
@@ -87,17 +87,17 @@ pub(crate) enum Command {
     /// Watch and restart the agents of a program that embeds the server
     #[command(subcommand)]
     Agent(agent::Agent),
-    /// See the servers of a cluster, and decide which leads a pipeline
+    /// Inspect a cluster, and choose which server leads a pipeline
     #[command(subcommand)]
     Cluster(cluster::Cluster),
     #[cfg(target_os = "linux")]
     Ring(ring::Ring),
     Bench(bench::Bench),
-    /// Write, check and show configurations
+    /// Generate, validate and show configurations
     #[command(subcommand)]
     Config(config::Config),
     Login(context::Login),
-    /// Choose among several servers
+    /// Switch between stored servers
     #[command(subcommand)]
     Context(context::Command),
     SupportBundle(bundle::Bundle),

@@ -1,4 +1,4 @@
-//! `disruptor monitor`: figures and changes as lines, for logs and other programs.
+//! `disruptor monitor`: metrics and alert changes as lines, for logs and scripts.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -15,9 +15,9 @@ use crate::client;
 use crate::failure::{Code, Failure};
 use crate::output::{Format, duration, heading, plain, short, write_item};
 
-/// Print figures at intervals, or what changes, as lines for logs and programs
+/// Print metrics or alert changes as lines, for logs and scripts
 ///
-/// `disruptor top` shows the same on the whole screen.
+/// `disruptor top` shows the same data in a full-screen view.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor monitor system                     a line each second for the whole server
@@ -26,10 +26,10 @@ use crate::output::{Format, duration, heading, plain, short, write_item};
 pub(crate) struct Monitor {
     #[command(subcommand)]
     what: What,
-    /// The seconds between two looks
+    /// The time between samples, in seconds
     #[arg(long, visible_alias = "every", global = true, value_name = "SECONDS", default_value_t = 1.0)]
     interval: f64,
-    /// End after this many looks
+    /// Stop after this many samples
     #[arg(long, short = 'n', global = true)]
     limit: Option<u64>,
     #[command(flatten)]
@@ -38,14 +38,14 @@ pub(crate) struct Monitor {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Print the figures of the whole server: throughput, requests, backlog
+    /// Print server-wide metrics: throughput, requests, backlog
     System,
-    /// Print the figures of each stage of a pipeline
+    /// Print the metrics of each stage of a pipeline
     Pipeline {
         /// The pipeline's name
         name: String,
     },
-    /// Print a line whenever something begins or ceases to need attention
+    /// Print a line whenever an alert is raised or cleared
     Watch,
 }
 
@@ -81,7 +81,7 @@ impl Monitor {
             return Err(Failure::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
         client::connect(shared)?.version()?;
-        // A monitor goes on while the server is restarted.
+        // A monitor keeps running while the server restarts.
         let client = client::connect_patiently(shared, Duration::MAX)?;
         let (mut sampler, mut printer) = (Sampler::default(), Printer::new(shared.output));
         let mut requests = [0.0; 2];
@@ -133,7 +133,7 @@ impl Monitor {
     }
 }
 
-/// Returns the requests that the server has answered, and those of them that had an error.
+/// Returns the number of requests that the server has handled, and how many of them failed.
 fn count_requests(metrics: &str) -> [f64; 2] {
     let mut counts = [0.0; 2];
     for line in metrics.lines() {
@@ -159,7 +159,7 @@ fn system(figures: &Figures, [requests, errors]: [f64; 2]) -> Value {
     })
 }
 
-/// Returns what needs attention, by its name: `orders` or `orders/notify`.
+/// Returns the alerts by subject: `orders` or `orders/notify`.
 fn troubles(figures: &Figures) -> BTreeMap<String, (String, String)> {
     let mut troubles = BTreeMap::new();
     for pipeline in &figures.pipelines {
@@ -174,7 +174,7 @@ fn troubles(figures: &Figures) -> BTreeMap<String, (String, String)> {
     troubles
 }
 
-/// Returns a row for each thing that has begun or ceased to need attention.
+/// Returns a row for each alert that was raised or cleared.
 fn changes(before: &mut BTreeMap<String, (String, String)>, figures: &Figures) -> Vec<Value> {
     let now = troubles(figures);
     let is_new = |subject: &String, kind: &str| before.get(subject).is_none_or(|(before, _)| before != kind);
@@ -191,7 +191,7 @@ fn changes(before: &mut BTreeMap<String, (String, String)>, figures: &Figures) -
     rows
 }
 
-/// Prints rows as they come, with a header before the first.
+/// Prints rows as they arrive, with a header before the first.
 struct Printer {
     format: Format,
     has_begun: bool,

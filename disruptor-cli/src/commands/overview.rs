@@ -1,5 +1,5 @@
-//! What `check`, `top` and `monitor` ask the server. They have no rules of their own: the server judges, with
-//! the limits of their flags.
+//! The overview that `check`, `top` and `monitor` request. These commands have no alert rules of their own:
+//! the server evaluates its rules with the thresholds from their flags.
 
 use std::cell::Cell;
 use std::time::SystemTime;
@@ -13,13 +13,13 @@ use crate::output::{count, duration};
 /// Limits that replace the server's for this command.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Limits {
-    /// Warn if a stage is more than this many events behind [default: the server's rule]
+    /// Warn if a stage lags by more than this many events [default: the server's rule]
     #[arg(long, global = true, value_name = "EVENTS")]
     backlog: Option<u64>,
-    /// Warn if a stage gets events later than this many seconds after their publication
+    /// Warn if a stage's latency exceeds this many seconds
     #[arg(long, global = true, value_name = "SECONDS")]
     latency: Option<f64>,
-    /// The seconds after which a stage that stays at one event is critical [default: the server's, 60]
+    /// Report a stage as critical after this many seconds on one event [default: the server's, 60]
     #[arg(long, global = true, value_name = "SECONDS")]
     stuck: Option<f64>,
     /// Whether the server lacks the route that takes limits. Asking again would count as an error there.

@@ -1,5 +1,5 @@
-//! `disruptor ring`: looks at the rings in shared memory, and at the taps through which observers read, and
-//! removes those that dead processes have left.
+//! `disruptor ring`: inspects shared-memory rings and the taps that observers read from, and removes the ones
+//! that dead processes left behind.
 
 use clap::{Args, Subcommand};
 use disruptor_ipc::{Error, Holder, Options, Owner, Ring as Opened, Snapshot, Status, TapFile};
@@ -9,16 +9,16 @@ use crate::arguments::Shared;
 use crate::failure::{Code, Failure};
 use crate::output::{Format, confirm, count, show};
 
-/// Look at rings in shared memory, and remove what dead processes have left
+/// Inspect shared-memory rings, and clean up after dead processes
 ///
-/// Programs that use disruptor-ipc share rings. These commands need no server.
+/// These are the rings of programs that use disruptor-ipc. The commands need no server.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor ring ls                    list all rings, with their processes
   disruptor ring inspect orders        show each stage, its process and its counters
   disruptor ring clean                 remove the rings that no process uses any more")]
 pub(crate) struct Ring {
-    /// The folder of the rings
+    /// The directory that holds the rings
     #[arg(long, visible_alias = "folder", global = true, value_name = "DIR", default_value = "/dev/shm")]
     dir: std::path::PathBuf,
     #[command(subcommand)]
@@ -32,11 +32,11 @@ enum Command {
     Ls,
     /// Show the stages of a ring, with their processes and counters
     Inspect { name: String },
-    /// Remove rings and taps that no living process uses
+    /// Remove rings and taps that no running process uses
     Clean {
-        /// The rings and taps to remove; all, if there is none
+        /// The rings and taps to remove [default: all]
         names: Vec<String>,
-        /// Also remove rings with events that no stage has handled, without a question
+        /// Also remove rings with unhandled events, without asking for confirmation
         #[arg(long)]
         yes: bool,
     },
@@ -63,7 +63,7 @@ impl Ring {
                     found.retain(|name| names.is_empty() || names.contains(name));
                 }
                 let rings = rings.iter().map(|name| self.clean(name, *yes));
-                // One that can't be removed doesn't keep the others.
+                // A failure to remove one doesn't stop the others from being removed.
                 let cleaned: Vec<_> = rings.chain(taps.iter().map(|name| self.clean_tap(name))).collect();
                 cleaned.into_iter().collect()
             }
@@ -86,7 +86,7 @@ impl Ring {
         TapFile::open(Options::new(name).folder(&self.dir))
     }
 
-    /// Returns what the list shows of a ring.
+    /// Returns a ring's row in the list.
     fn row(&self, name: &str) -> Value {
         let ring = match self.open(name) {
             Ok(ring) => ring,
@@ -108,7 +108,7 @@ impl Ring {
         })
     }
 
-    /// Returns what the list shows of a tap. Its backlog is that of the observers that hold it back.
+    /// Returns a tap's row in the list. Its backlog is that of the observers that gate it.
     fn tap_row(&self, name: &str) -> Value {
         let tap = match self.open_tap(name) {
             Ok(tap) => tap,
@@ -129,7 +129,7 @@ impl Ring {
     fn inspect(&self, name: &str, format: Format) -> Result<(), Failure> {
         let tap = self.open_tap(name).map(|tap| tap_parts(&tap)).unwrap_or_default();
         let ring = match self.open(name) {
-            // A pipeline of one process has no ring here, but observers may read it.
+            // A single-process pipeline has no ring in shared memory, but it may have a tap.
             Err(Error::NoRing { .. }) if !tap.is_empty() => None,
             ring => Some(ring.map_err(failure)?),
         };
@@ -162,7 +162,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Removes a ring unless a living process has a part of it.
+    /// Removes a ring, unless a running process is attached to it.
     fn clean(&self, name: &str, yes: bool) -> Result<(), Failure> {
         let ring = self.open(name).map_err(failure)?;
         if ring.owners().iter().any(|owner| owner.status.is_alive()) {
@@ -179,7 +179,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Removes a tap unless its process lives.
+    /// Removes a tap, unless its process is running.
     fn clean_tap(&self, name: &str) -> Result<(), Failure> {
         let tap = self.open_tap(name).map_err(failure)?;
         if tap.owner().status.is_alive() {
@@ -200,7 +200,7 @@ fn parts(ring: &Opened, snapshot: &Snapshot) -> Vec<Value> {
     for owner in &owners[1..] {
         let label = owner.stage.as_deref().unwrap_or_default();
         let mut row = process(owner, label);
-        // The workers of a shard have a line each, with the figures of the whole stage.
+        // Each worker of a sharded stage gets a row, with the metrics of the whole stage.
         let stage = snapshot.stages.iter().find(|stage| label.split('[').next() == Some(&stage.stage));
         if let Some(stage) = stage {
             row["cursor"] = json!(stage.cursor);
@@ -214,7 +214,7 @@ fn parts(ring: &Opened, snapshot: &Snapshot) -> Vec<Value> {
     rows
 }
 
-/// Returns the rows of a tap and of the observers that hold it back.
+/// Returns the rows of a tap and of the observers that gate it.
 fn tap_parts(tap: &TapFile) -> Vec<Value> {
     let copied = tap.copied();
     let mut rows = vec![process(&tap.owner(), "tap")];
@@ -228,7 +228,7 @@ fn tap_parts(tap: &TapFile) -> Vec<Value> {
     rows
 }
 
-/// Returns the row of a part of a ring.
+/// Returns the row of a ring's producer or stage.
 fn process(owner: &Owner, part: &str) -> Value {
     let status = match owner.status {
         Status::Absent => "no process yet",

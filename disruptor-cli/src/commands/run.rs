@@ -15,16 +15,16 @@ use disruptor_server::pipeline::{Pipeline, Reader};
 use crate::failure::{Code, Failure};
 use crate::output::{count, plain};
 
-/// The time between two looks at what is new.
+/// How often to check for new events and errors.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// The time that stages have to finish their present events after Ctrl-C.
+/// How long stages have to finish their current events after Ctrl-C.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The number of events that are shown of those that a stage gave up on.
+/// The maximum number of dead letters that are printed.
 const SHOWN: u64 = 10;
 
-/// Run the pipelines of a file without a server
+/// Run the pipelines in a file without a server
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   cat orders.ndjson | disruptor run orders.toml
@@ -37,7 +37,7 @@ gave up on events, and 2 if the input has an error.")]
 pub(crate) struct Run {
     /// The file, in TOML, YAML or JSON
     file: PathBuf,
-    /// A directory for the events, with which the next run continues [default: a temporary one]
+    /// A directory that keeps the events, so that the next run can resume [default: a temporary one]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Print the events that have passed this stage of the first pipeline
@@ -54,7 +54,7 @@ impl Run {
         let mut printer = Printer::new(&local.pipelines()[0], self.after.as_deref())?;
         let mut shown = BTreeMap::new();
         let is_interrupted = loop {
-            // Before the last events are printed, so that none is left out.
+            // Checked before printing, so that the last events aren't missed.
             let has_ended = local.has_ended();
             printer.print()?;
             warn(local.pipelines(), &mut shown);
@@ -95,7 +95,7 @@ fn no_directory(error: io::Error) -> Failure {
     Failure::new(Code::Failed, text).help("name another directory with `--data DIR`")
 }
 
-/// Shows what stages and inputs wait for, once each.
+/// Prints each error that blocks a stage or an input, once.
 fn warn(pipelines: &[Pipeline], shown: &mut BTreeMap<String, String>) {
     for pipeline in pipelines {
         let status = pipeline.report();
@@ -145,7 +145,7 @@ impl Printer {
         Ok(Self { reader, out: BufWriter::new(io::stdout().lock()), is_terminal: io::stdout().is_terminal() })
     }
 
-    /// Prints the events that have come.
+    /// Prints the events that have arrived.
     fn print(&mut self) -> Result<(), Failure> {
         let Some(reader) = &mut self.reader else { return Ok(()) };
         while let Some(event) =
@@ -162,7 +162,7 @@ impl Printer {
     }
 }
 
-/// Shows the events on which stages gave up, with the reasons. Returns their number.
+/// Prints the dead letters with their reasons, and returns their number.
 fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
     let mut found = 0;
@@ -173,7 +173,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
         }
         found += count_of_run;
         let letters = pipeline.stream().dead_letters().map_err(|error| failed(&error))?;
-        // With `--data`, earlier runs may have left others.
+        // With `--data`, there may be dead letters from earlier runs.
         let first = letters.len() as i64 - count_of_run as i64;
         let (name, mut shown) = (&pipeline.spec().name, 0);
         let read = letters.read(first.max(0), |letter| {

@@ -18,10 +18,10 @@ use crate::failure::{Code, Failure};
 
 SIGTERM and Ctrl-C stop the server after the present requests, SIGHUP reads the configuration again.")]
 pub(crate) struct Serve {
-    /// Pipelines to create, unless they exist
+    /// Pipelines to create if they don't exist
     #[arg(value_name = "PIPELINE")]
     pipelines: Vec<String>,
-    /// The address and port to listen on [default: that of the configuration, or 127.0.0.1:8080]
+    /// The address and port to listen on [default: from the configuration, or 127.0.0.1:8080]
     #[arg(long, value_name = "ADDRESS")]
     bind: Option<String>,
     /// The directory for the pipelines and their events
@@ -30,25 +30,26 @@ pub(crate) struct Serve {
     /// A file with settings and pipelines: see `disruptor config example`
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Join a cluster: pipelines can have copies on its other servers. See docs/operating/membership.md
+    /// Join a cluster, so that pipelines can be replicated to its other servers. See
+    /// docs/operating/membership.md
     #[arg(long)]
     cluster: bool,
-    /// This server's name in the cluster [default: that of the machine]
+    /// This server's name in the cluster [default: the host name]
     #[arg(long, value_name = "NAME", requires = "cluster")]
     node: Option<String>,
-    /// The address and port for gossip [default: that of the configuration, or 127.0.0.1:7946]
+    /// The address and port for gossip [default: from the configuration, or 127.0.0.1:7946]
     #[arg(long, value_name = "ADDRESS", requires = "cluster")]
     cluster_bind: Option<SocketAddr>,
-    /// Another server of the cluster, by the address of its gossip
+    /// The gossip address of another server in the cluster
     #[arg(long, value_name = "ADDRESS", requires = "cluster")]
     seed: Vec<String>,
-    /// A NATS server with JetStream [default: that of the configuration, or nats://127.0.0.1:4222]
+    /// A NATS server with JetStream [default: from the configuration, or nats://127.0.0.1:4222]
     #[arg(long, value_name = "URL", requires = "cluster")]
     nats: Vec<String>,
-    /// Write a line for each request to the standard error
+    /// Log each request to the standard error
     #[arg(long)]
     log_requests: bool,
-    /// Send traces to this collector for OpenTelemetry, such as http://127.0.0.1:4318
+    /// Send traces to this OpenTelemetry collector, such as http://127.0.0.1:4318
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces: Option<String>,
 }

@@ -9,22 +9,22 @@ use clap_complete::Shell;
 use super::Arguments;
 use crate::failure::{Code, Failure};
 
-/// Print the completions for a shell
+/// Print a completion script for a shell
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor completions bash > ~/.local/share/bash-completion/completions/disruptor
   disruptor completions zsh > \"${fpath[1]}/_disruptor\"
   disruptor completions fish > ~/.config/fish/completions/disruptor.fish")]
 pub(crate) struct Completions {
-    /// The shell; without it, the one in the variable SHELL
+    /// The shell [default: from $SHELL]
     shell: Option<Shell>,
 }
 
-/// Write the manual pages
+/// Generate the man pages
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  disruptor man ~/.local/share/man/man1")]
 pub(crate) struct Man {
-    /// The directory for the pages; without it, the first page is printed
+    /// The directory to write the pages to; without it, the main page is printed
     directory: Option<PathBuf>,
 }
 

@@ -12,7 +12,7 @@ use crate::arguments::Shared;
 use crate::failure::{Code, Failure};
 use crate::output::{count, plain, write_data};
 
-/// Try the examples that stand beside the pipelines of a file
+/// Run the examples in a pipeline's definition as tests
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   disruptor test orders.yaml
@@ -27,7 +27,7 @@ A pipeline's definition can have examples:
 Nothing leaves the machine: stages that write or send events, or run programs, let all of them pass.
 Exit codes: 0 all are right, 1 something is different, 2 the file has a mistake")]
 pub(crate) struct Test {
-    /// The file: the definition of a pipeline, or a configuration as for `serve`
+    /// A pipeline definition, or a server configuration
     file: PathBuf,
 }
 
@@ -78,7 +78,7 @@ fn to_json(pipeline: &str, result: &ExampleResult) -> serde_json::Value {
     })
 }
 
-/// Prints a result, with a line for each event that is missing or too much.
+/// Prints a result, with a line for each missing or unexpected event.
 fn print(out: &mut impl Write, pipeline: &str, result: &ExampleResult) -> io::Result<()> {
     let (red, green, bold) =
         (AnsiColor::Red.on_default(), AnsiColor::Green.on_default(), Style::new().bold());
@@ -101,7 +101,7 @@ fn print(out: &mut impl Write, pipeline: &str, result: &ExampleResult) -> io::Re
     writeln!(out, "    (- expected, + found)")
 }
 
-/// A line of a comparison.
+/// A line of a diff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line<'a> {
     Same(&'a str),
@@ -109,9 +109,9 @@ enum Line<'a> {
     Surplus(&'a str),
 }
 
-/// Compares two lists. What both have in the same order counts as the same.
+/// Diffs two lists, by their longest common subsequence.
 fn compare<'a>(expected: &'a [String], found: &'a [String]) -> Vec<Line<'a>> {
-    // The number of equal lines behind each pair of places.
+    // The length of the longest common subsequence from each pair of positions onward.
     let mut equal = vec![vec![0_usize; found.len() + 1]; expected.len() + 1];
     for (i, one) in expected.iter().enumerate().rev() {
         for (j, other) in found.iter().enumerate().rev() {

@@ -1,4 +1,4 @@
-//! Results as tables or JSON, and questions.
+//! Output as tables, JSON or YAML, and confirmation prompts.
 
 mod yaml;
 
@@ -15,23 +15,23 @@ use crate::failure::Failure;
 /// How to print results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people
+    /// Aligned columns
     #[default]
     Table,
-    /// JSON for programs, with the same fields
+    /// JSON with the same fields, for scripts
     Json,
-    /// The same as YAML
+    /// YAML with the same fields
     Yaml,
 }
 
 impl Format {
-    /// Whether programs read the output.
+    /// Whether the output is machine-readable.
     pub(crate) fn is_data(self) -> bool {
         self != Self::Table
     }
 }
 
-/// Writes a value that programs read: a line of JSON, or a document in YAML.
+/// Writes a value as a line of JSON or a YAML document.
 pub(crate) fn write_data(
     out: &mut impl Write,
     format: Format,
@@ -49,8 +49,7 @@ pub(crate) fn write_data(
     Ok(())
 }
 
-/// Writes one of several values, of which there may be more at any time: a line of JSON, or an element of a
-/// list in YAML.
+/// Writes one item of an open-ended stream, as a line of JSON or an element of a YAML list.
 pub(crate) fn write_item(
     out: &mut impl Write,
     format: Format,
@@ -76,7 +75,7 @@ impl<W: Write> Write for YamlList<W> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(part);
             if self.line.ends_with(b"\n") {
-                // What isn't JSON is a message for people, and a comment for programs.
+                // A line that isn't JSON is a message for the user, and becomes a YAML comment.
                 match serde_json::from_slice::<&RawValue>(&self.line) {
                     Ok(value) => {
                         let text = yaml::from_json(&to_raw_value(&[value])?).map_err(io::Error::other)?;
@@ -108,7 +107,7 @@ pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result<(),
     if rows.is_empty() {
         return Ok(());
     }
-    // A column in which every row is empty tells nothing.
+    // Columns that are empty in every row are omitted.
     let is_empty = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
         Value::Array(all) => all.is_empty(),
@@ -163,7 +162,7 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Returns a rate or another large number in few characters: `12.3 k`.
+/// Abbreviates a rate or another large number: `12.3 k`.
 pub(crate) fn short(number: f64) -> String {
     match number {
         ..999.95 => format!("{number:.0}"),
@@ -173,7 +172,7 @@ pub(crate) fn short(number: f64) -> String {
     }
 }
 
-/// Returns a time in few characters: `340 µs`.
+/// Abbreviates a duration: `340 µs`.
 pub(crate) fn duration(seconds: f64) -> String {
     match seconds {
         ..0.000_999_5 => format!("{:.0} µs", seconds * 1e6),
@@ -185,7 +184,7 @@ pub(crate) fn duration(seconds: f64) -> String {
     }
 }
 
-/// Asks before something is lost.
+/// Asks for confirmation before a destructive action.
 pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());

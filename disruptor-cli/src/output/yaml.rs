@@ -1,7 +1,7 @@
-//! JSON as YAML, with every digit of its numbers.
+//! Converts JSON to YAML, preserving every digit of its numbers.
 //!
-//! Serde has only integers of limited size and binary floats. So the library gets a placeholder for each
-//! number, which is then replaced by the number's own text.
+//! Serde only has fixed-size integers and binary floats. The serializer therefore gets a placeholder for each
+//! number, which is then replaced with the number's original text.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -11,9 +11,9 @@ use serde::de::{Deserializer, MapAccess, Visitor};
 use serde::ser::{Error, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-/// Returns a document that ends with a line end.
+/// Returns a document that ends with a newline.
 pub(super) fn from_json(json: &RawValue) -> Result<String, serde_saphyr::SerializeError> {
-    // The placeholder must be in no string, however that is spelled.
+    // The placeholder must not occur in any string, even in escaped form.
     let mut placeholder = "Qz".to_owned();
     let unescaped = json.get().replace("\\u0051", "Q").replace("\\u007a", "z").replace("\\u007A", "z");
     while unescaped.contains(&placeholder) {
@@ -49,7 +49,7 @@ impl Serialize for Node<'_, '_> {
             b'-' | b'0'..=b'9' => number(text),
             _ => match serde_json::from_str::<serde_json::Value>(text) {
                 Ok(value) => return value.serialize(serializer),
-                // Half of a surrogate pair, which only an escape can spell.
+                // An unpaired surrogate, which can only be written as an escape.
                 Err(_) => text.into(),
             },
         };
@@ -58,7 +58,7 @@ impl Serialize for Node<'_, '_> {
     }
 }
 
-/// Spells a number so that YAML 1.1 reads it too, for which `1e5` is a string.
+/// Formats a number so that YAML 1.1, where `1e5` is a string, also reads it as a number.
 fn number(json: &str) -> Cow<'_, str> {
     let Some((digits, exponent)) = json.split_once(['e', 'E']) else { return json.into() };
     let point = if digits.contains('.') { "" } else { ".0" };

@@ -1,4 +1,4 @@
-//! NATS as operators set it up: with logins, TLS and limits, and sometimes away.
+//! NATS as operators set it up: with logins, TLS, limits and outages.
 
 use std::fs;
 
@@ -27,7 +27,7 @@ fn node(nats: &Nats, login: &str, mut keys: Value) -> Node {
     Node::with("a", keys, json!([]))
 }
 
-/// Returns the error with which the server says that a new pipeline is unavailable, once that has this cause.
+/// Waits until the server reports a new pipeline as unavailable for this cause, and returns the error.
 fn refusal(node: &Node, cause: &str) -> String {
     eventually(|| {
         let error = node.fail(CREATE, 3);

@@ -1,4 +1,4 @@
-//! The list of pipelines: what NATS loses of it, and what a server misses while it is away.
+//! The cluster's list of pipelines, when NATS loses it or a server misses changes while it is down.
 
 use std::fs;
 
@@ -47,7 +47,7 @@ fn a_blank_server_waits_for_the_events_that_the_list_tells_of() {
         let nats = Nats::start();
         let mut a = Node::start("a", &nats);
         a.create("trades", "1");
-        // A request makes the list current.
+        // A request brings the list up to date.
         a.run(&["pipeline", "create", "trades", "--consistency", "quorum"]);
         let [log] = log_of(a.saved_id("trades"));
         a.kill();
@@ -99,7 +99,7 @@ fn a_server_that_was_away_follows_a_deletion_and_a_new_pipeline_of_that_name() {
         a.run(&["pipeline", "delete", "trades", "--yes"]);
         a.create("trades", "2");
         let id = a.saved_id("trades");
-        // Only the disk of `a` knows of the deletion then.
+        // After the rollback, the deletion is recorded only on the disk of `a`.
         nats.roll_back();
         eventually(|| {
             let last = json!({"last_by_subj": KEY}).to_string();
@@ -127,7 +127,7 @@ fn of_two_pipelines_with_events_one_is_moved_aside_and_outlives_the_other() {
         let b = Node::start("b", &nats);
         b.create("trades", "2");
         b.saved_id("trades");
-        // A request makes the list current.
+        // A request brings the list up to date.
         b.run(&["pipeline", "create", "trades", "--consistency", "quorum"]);
 
         a.resume();

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::common::{Server, errors, serve};
 
-/// Repeats a function until it succeeds. Its last error says what is missing.
+/// Retries a function until it succeeds. On timeout, its last error is reported.
 pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let mut patience = Patience::default();
     loop {
@@ -30,7 +30,7 @@ pub(crate) fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a free port").port()
 }
 
-/// Ends with the test, also if that is killed.
+/// A nats-server that exits with the test, even if the test is killed.
 pub(crate) struct Nats {
     child: Option<Child>,
     directory: TempDir,
@@ -173,7 +173,7 @@ impl Node {
         self.directory.path().join("data").join(inside)
     }
 
-    /// Returns the address of its gossip, while it knows no other server.
+    /// Returns its gossip address. Only works while it knows no other server.
     pub(crate) fn gossip(&self) -> String {
         self.json(&["cluster", "members"])[0]["address"].as_str().expect("an address").to_owned()
     }

@@ -1,4 +1,4 @@
-//! What operators do with a cluster: replicate a local pipeline, choose leaders, and try it all out.
+//! What operators do with a cluster: replicate a local pipeline, choose leaders, and run the demo.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -96,7 +96,7 @@ fn resolve_goes_on_without_a_server_that_is_lost_with_all_of_nats() {
     });
 }
 
-/// Is killed with the test.
+/// The demo process, which is killed when the test ends.
 struct Trial(Child);
 
 impl Drop for Trial {

@@ -31,7 +31,7 @@ const MAPS: [&str; 3] = ["{n}", "{n, id: .customer.id}", r#"if .n % 2 == 0 then 
 /// Rejects the events whose number ends with 5.
 const RISK: &str = r#"while read -r line; do case "$line" in *5}) echo false;; *) echo null;; esac; done"#;
 
-/// A webhook's receiver. It refuses the events whose number ends with 8.
+/// A webhook receiver. It rejects the events whose number ends with 8.
 #[derive(Default)]
 struct Receiver {
     is_down: bool,

@@ -18,7 +18,7 @@ examples:
   refuses: {check: [doesn't let it pass]}
 ";
 
-/// Runs the program in a directory, with a text as its standard input.
+/// Runs the CLI in a directory, with this standard input.
 fn disruptor(directory: &Path, arguments: &[&str], input: &[u8]) -> (i32, String, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_disruptor"))
         .args(arguments)
@@ -29,7 +29,7 @@ fn disruptor(directory: &Path, arguments: &[&str], input: &[u8]) -> (i32, String
         .stderr(Stdio::piped())
         .spawn()
         .expect("started");
-    // A program that has found a mistake reads no more.
+    // The CLI stops reading at the first error.
     let _ = child.stdin.take().expect("piped").write_all(input);
     let Output { status, stdout, stderr } = child.wait_with_output().expect("ended");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");

@@ -106,7 +106,7 @@ fn a_token_is_checked_stored_and_used_for_its_server_only() {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut process = command.spawn().expect("the program");
-        // The program may end before it reads.
+        // The CLI may exit before it reads.
         let _ = std::io::Write::write_all(&mut process.stdin.take().expect("its input"), input.as_bytes());
         let output = process.wait_with_output().expect("its output");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))

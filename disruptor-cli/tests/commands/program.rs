@@ -1,4 +1,4 @@
-//! Runs the program as users do, against a server on a free port.
+//! Runs the CLI as users do, against a server on a free port.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};

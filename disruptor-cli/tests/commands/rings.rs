@@ -8,7 +8,7 @@ use std::time::Duration;
 use disruptor_ipc::{Elsewhere, Observer, Options, Processes, Tap, Watch};
 use disruptor_pipeline::disruptor;
 
-/// Returns the command's code, and what it has said on both outputs.
+/// Returns the command's exit code, standard output and standard error.
 fn finish(folder: &Path, arguments: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_disruptor"));
     let output = command.arg("ring").args(arguments).arg("--folder").arg(folder).output().expect("it runs");
@@ -57,7 +57,7 @@ fn tap_is_listed_with_its_observers_and_removed_once_its_process_has_gone() {
     assert!(inspected.contains("observer[0]") && inspected.contains("alive"), "{inspected}");
     assert_eq!(run(folder.path(), &["clean", "quotes"]), "quotes, a tap: in use\n");
     drop((tap, observer));
-    // A file that is no ring doesn't keep the others.
+    // A file that isn't a ring doesn't stop the others from being removed.
     std::fs::write(folder.path().join("disruptor.broken"), "text").expect("written");
     let (code, said, problem) = finish(folder.path(), &["clean"]);
     assert_eq!((code, &*said), (Some(1), "quotes, a tap: removed\n"));

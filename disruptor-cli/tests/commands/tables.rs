@@ -1,4 +1,4 @@
-//! A table gives the same events, or the same error, by every way in.
+//! CSV yields the same events, or the same error, through every kind of input.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -29,7 +29,7 @@ fn post(server: &Server, target: &str, body: &str) -> String {
     exchange(address, request.as_bytes(), false)
 }
 
-/// Returns for each way in its name, its events and its errors. `option` is a key and its value.
+/// Returns the name, events and errors of each kind of input. `option` is a key and its value.
 fn by_every_way(
     table: &str,
     option: Option<(&str, &str, Value)>,

@@ -41,7 +41,7 @@ impl Terminal {
         let (source, shown) = (Arc::clone(&pty), Arc::clone(&screen));
         thread::spawn(move || {
             let mut bytes = [0; 4096];
-            // Reading fails once the program has ended.
+            // Reading fails once the CLI has exited.
             while let Ok(length @ 1..) = (&*source).read(&mut bytes) {
                 shown.lock().expect("no panic").process(&bytes[..length]);
             }

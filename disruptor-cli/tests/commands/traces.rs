@@ -36,7 +36,7 @@ fn exported(variables: &[(&str, &str)]) -> String {
     // A server that stops sends the spans that are left.
     assert!(Command::new("kill").arg(server.id().to_string()).status().expect("kill").success());
     assert!(server.wait().expect("it ends").success());
-    // This ends a collector that nobody has called.
+    // Unblocks a collector that has received no request.
     drop(TcpStream::connect(collector));
     collect.join().expect("no panic")
 }

@@ -1,4 +1,4 @@
-//! Runs the program as users do, against a server on a free port.
+//! Runs the CLI as users do, against a server on a free port.
 
 #![allow(dead_code, reason = "each test uses a part")]
 
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_disruptor");
 
-/// A server that ends with the test.
+/// A server that is killed when the test ends.
 pub(crate) struct Server {
     pub(crate) process: Child,
     pub(crate) url: String,
@@ -69,7 +69,7 @@ impl Drop for Server {
     }
 }
 
-/// Starts a server, and waits until it tells its address.
+/// Starts a server, and waits until it prints its address.
 pub(crate) fn serve(directory: &Path, address: &str, more: &[&str]) -> (Child, String) {
     let mut command = Command::new(PROGRAM);
     command.args(["serve", "orders", "--bind", address, "--data"]).arg(directory.join("data")).args(more);

@@ -1,4 +1,4 @@
-//! `disruptor cluster`: the other servers, and who leads which pipeline.
+//! `disruptor cluster`: membership, and the leaders of pipelines.
 
 mod demo;
 
@@ -18,12 +18,12 @@ const LAG: &[&str] = &["pipeline", "node", "role", "lag", "state"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
-    /// List the servers of the cluster, and what each leads
+    /// List the servers of the cluster, and the pipelines that each one leads
     #[command(visible_alias = "ls")]
     Members,
-    /// Show how far each replica of each pipeline is behind its leader
+    /// Show how far each replica lags behind its leader
     Lag {
-        /// Only this pipeline
+        /// Show only this pipeline
         pipeline: Option<String>,
     },
     /// Promote the target server to leader of a pipeline
@@ -35,7 +35,7 @@ The current leader finishes what it has accepted, so nothing is lost.")]
         /// The name of the pipeline
         pipeline: String,
     },
-    /// Give a local pipeline replicas on the other servers, with all its events
+    /// Replicate a local pipeline, with all its events, to the other servers
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.1:8080 cluster replicate orders
 
@@ -43,11 +43,11 @@ Call the server that has the pipeline. `pipeline apply` does the same with `cons
     Replicate {
         /// The name of the pipeline
         pipeline: String,
-        /// Whether an event is acknowledged when most replicas have it, or when the leader has
+        /// When an event is acknowledged: once a majority of replicas has it, or once the leader has it
         #[arg(long, default_value = "quorum", value_parser = ["quorum", "async"])]
         consistency: String,
     },
-    /// Resume a pipeline whose replicas can't agree, with the events of the target server
+    /// Resume a pipeline whose replicas have diverged, keeping the target server's events
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster resolve orders
 
@@ -56,13 +56,13 @@ Use it only when an alert asks for it: events that only other servers have leave
         /// The name of the pipeline
         pipeline: String,
     },
-    /// Let the target server join the cluster of another one
+    /// Make the target server join another server's cluster
     #[command(after_help = "Example:\n  disruptor cluster join 10.0.0.2:7946")]
     Join {
-        /// The other server, by its gossip address
+        /// The gossip address of the other server
         seed: String,
     },
-    /// Let the target server hand over its pipelines, and leave the cluster until it starts again
+    /// Make the target server hand over its pipelines and leave the cluster until it restarts
     Leave,
     #[command(visible_alias = "trial")]
     Demo(demo::Demo),
@@ -92,7 +92,7 @@ impl Cluster {
             Self::Replicate { pipeline, consistency } => {
                 let it = client()?.pipeline(&pipeline);
                 it.change(&it.definition()?.consistency(&consistency)).map_err(|error| match &error {
-                    // The server hides secrets, so they can't come back from here.
+                    // The server masks secrets, so its definition can't be sent back as it is.
                     Error::Refused(refusal)
                         if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
                     {

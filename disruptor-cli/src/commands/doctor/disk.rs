@@ -10,13 +10,13 @@ use super::Finding;
 use crate::failure::{Code, Failure};
 use crate::output::duration;
 
-/// The time for which the disk is measured.
+/// How long the disk is measured.
 const TIME: Duration = Duration::from_millis(700);
 
-/// From linux/magic.h: file systems in memory.
+/// The in-memory file systems, from linux/magic.h.
 const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Looks at the disk of a directory. If that doesn't exist yet, its parent is on the same disk.
+/// Checks the disk that holds a directory. If the directory doesn't exist yet, uses its parent.
 pub(super) fn look(data: &Path) -> Result<[Finding; 2], Failure> {
     let directory = data.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     let failed = |error: &dyn std::fmt::Display| {
@@ -39,10 +39,10 @@ pub(super) fn look(data: &Path) -> Result<[Finding; 2], Failure> {
     Ok([space, Finding::new("disk", found).advise(middle > 0.002, advice)])
 }
 
-/// Returns the time of a write with its sync, in seconds: the median, and one that 99 of 100 don't exceed.
+/// Returns the median and p99 duration of a write with its sync, in seconds.
 fn measure(directory: &Path) -> std::io::Result<(f64, f64)> {
     let mut file = tempfile::tempfile_in(directory)?;
-    // As in a journal, the file has its size already.
+    // The file is preallocated, as in a journal.
     file.write_all(&[1; 1 << 20])?;
     file.sync_all()?;
     let (begun, mut times) = (Instant::now(), vec![]);

@@ -1,4 +1,4 @@
-//! Processors, memory and limits, as Linux tells them in files.
+//! CPUs, memory and limits, as Linux reports them in /proc and /sys.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +10,10 @@ use rustix::process::{Resource, getrlimit};
 use super::Finding;
 use crate::output::duration;
 
-/// The connections that a server takes by default, and some files.
+/// The server's default connection limit, plus some files.
 const FILES: u64 = 10_500;
 
-/// Looks at the machine. `root` is `/` outside of tests.
+/// Checks the machine. `root` is `/` except in tests.
 pub(super) fn look(root: &Path) -> Vec<Finding> {
     let read = |path: &str| fs::read_to_string(root.join(path)).ok().map(|text| text.trim().to_owned());
     let cores = thread::available_parallelism().map_or(1, usize::from);

@@ -1,4 +1,4 @@
-//! `disruptor doctor`: what on this machine costs latency, and what to do about it.
+//! `disruptor doctor`: finds sources of latency on this machine, and suggests fixes.
 
 mod disk;
 mod machine;
@@ -12,23 +12,23 @@ use crate::arguments::Shared;
 use crate::failure::Failure;
 use crate::output::show;
 
-/// Find what on this machine costs latency: cores, huge pages, limits, the disk
+/// Check this machine for sources of latency: cores, huge pages, limits, the disk
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  disruptor doctor --data /var/lib/disruptor
 
 It measures for a second, and changes nothing.")]
 pub(crate) struct Doctor {
-    /// The directory for the pipelines, whose disk is measured
+    /// The data directory, whose disk is measured
     #[arg(long, value_name = "DIR", default_value = "data")]
     data: PathBuf,
 }
 
-/// What was found about a part of the machine.
+/// The result of one check.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Finding {
     part: &'static str,
     found: String,
-    /// What to do, if that is worth while.
+    /// What to do, if anything.
     advice: Option<String>,
 }
 
@@ -54,7 +54,7 @@ impl Doctor {
     }
 }
 
-/// Looks at the machine, and at the disk of this directory.
+/// Checks the machine, and the disk that holds this directory.
 pub(crate) fn look(data: &Path) -> Result<Vec<Finding>, Failure> {
     let mut findings = machine::look(Path::new("/"));
     findings.extend(disk::look(data)?);

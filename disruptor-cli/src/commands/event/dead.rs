@@ -1,4 +1,4 @@
-//! `disruptor event dead` and `disruptor event resend`: the events that a stage gave up on.
+//! `disruptor event dead`, `resend` and `dismiss`: dead letters.
 
 use clap::Args;
 use serde_json::json;
@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Format, show, write_item};
 
-/// List the events that a stage gave up on, with the reasons
+/// List dead letters: events that a stage failed to handle, with the reasons
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event dead orders
@@ -16,18 +16,18 @@ use crate::output::{Format, show, write_item};
 pub(crate) struct Dead {
     /// The pipeline's name
     pipeline: String,
-    /// Only those of this stage
+    /// Show only this stage's dead letters
     #[arg(long)]
     stage: Option<String>,
-    /// The number of the first one
+    /// Start at this dead letter number
     #[arg(long)]
     from: Option<u64>,
-    /// Also those that were resent or dismissed
+    /// Include dead letters that were resent or dismissed
     #[arg(long)]
     done: bool,
 }
 
-/// Say that events that a stage gave up on aren't needed any more
+/// Dismiss dead letters that are no longer needed
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  disruptor event dismiss orders 0 1")]
 pub(crate) struct Dismiss {
@@ -45,9 +45,10 @@ impl Dismiss {
     }
 }
 
-/// Publish events again that a stage gave up on
+/// Republish dead letters
 ///
-/// Each gets a new sequence, and passes through all stages. Repeating this publishes nothing twice.
+/// Each event gets a new sequence, and passes through all stages again. Repeating the command publishes no
+/// duplicates.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event resend orders 0 1
@@ -59,13 +60,13 @@ pub(crate) struct Resend {
     /// The numbers that `disruptor event dead` shows
     #[arg(required_unless_present = "all")]
     numbers: Vec<u64>,
-    /// Send all of them
+    /// Resend all dead letters
     #[arg(long, conflicts_with_all = ["numbers", "data"])]
     all: bool,
-    /// With `--all`, only those of this stage
+    /// With `--all`, resend only this stage's dead letters
     #[arg(long, requires = "all")]
     stage: Option<String>,
-    /// Other data for the event, as JSON
+    /// Replace the event's data with this JSON
     #[arg(long, value_name = "JSON")]
     data: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `disruptor event generate`: events for a trial.
+//! `disruptor event generate`: sample events.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use crate::output::{Format, show};
 /// The time between two requests.
 const STEP: Duration = Duration::from_millis(100);
 
-/// The most events in a request.
+/// The maximum number of events per request.
 const MOST: u64 = 10_000;
 
-/// Publish events for a trial, at a steady rate
+/// Publish sample events at a steady rate
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event generate orders --rate 100             until Ctrl-C
@@ -24,10 +24,10 @@ const MOST: u64 = 10_000;
 pub(crate) struct Generate {
     /// The pipeline's name
     pipeline: String,
-    /// The events a second
+    /// Events per second
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
-    /// The number of events; without it, they go on until you end the command
+    /// The number of events [default: unlimited, until you stop the command]
     #[arg(long)]
     count: Option<u64>,
 }
@@ -47,7 +47,7 @@ impl Generate {
             }
             let lines: String = (sent..end)
                 .map(|number| {
-                    // Prices that go up and down, so that filters have something to decide.
+                    // Prices oscillate, so that a filter passes some events and drops others.
                     let price = 100.0 + ((number as f64 / 10.0).sin() * 1000.0).round() / 100.0;
                     format!("{}\n", json!({"number": number, "price": price, "quantity": number % 10}))
                 })

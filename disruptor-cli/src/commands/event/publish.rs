@@ -1,5 +1,4 @@
-//! `disruptor event publish`: events from the arguments, from a file, or from the standard input as they
-//! come.
+//! `disruptor event publish`: events from arguments, from a file, or streamed from the standard input.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -18,7 +17,7 @@ use crate::output::{Format, show};
 
 const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"];
 
-/// The number of events that a request with an idempotency key can have.
+/// The maximum number of events in a request with an idempotency key.
 const MAX_REQUEST_EVENTS: usize = 10_000;
 
 /// The time for which a server may be away while events are published.
@@ -35,14 +34,13 @@ It ends when all events are on the server's disk, and prints the sequence of the
 pub(crate) struct Publish {
     /// The pipeline's name
     pipeline: String,
-    /// The events: JSON or any text; `-` reads lines from the standard input, as does leaving them out
+    /// The events, as JSON or plain text. With `-` or no events, lines are read from the standard input
     #[arg(allow_negative_numbers = true)]
     data: Vec<String>,
-    /// A file with a line of JSON for each event, an array of events, or a table with a header; `-` is the
-    /// standard input
+    /// A file with NDJSON, a JSON array of events, or CSV with a header; `-` is the standard input
     #[arg(long, short, conflicts_with = "data")]
     file: Option<PathBuf>,
-    /// Publish the whole input as one event, whatever it is
+    /// Publish the whole input as a single event, without parsing it
     #[arg(long, conflicts_with_all = ["data", "Decoding"])]
     whole: bool,
     #[command(flatten)]
@@ -52,12 +50,12 @@ pub(crate) struct Publish {
     /// Wait until this stage has handled the event, and print the outcome
     #[arg(long, value_name = "STAGE", requires = "data")]
     until: Option<String>,
-    /// The longest time to wait for the stage, in seconds
+    /// How long `--until` waits, in seconds
     #[arg(long, value_name = "SECONDS", requires = "until", default_value_t = 30.0)]
     timeout: f64,
 }
 
-/// Publish the events of a file: lines of JSON, an array, or a table as spreadsheets save it
+/// Publish the events in a file: NDJSON, a JSON array, or CSV
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event batch orders day.ndjson
@@ -76,7 +74,7 @@ pub(crate) struct Batch {
     envelope: Envelope,
 }
 
-/// What the events get beside their data.
+/// The metadata of the events.
 #[derive(Debug, Args)]
 struct Envelope {
     /// What the events are about, such as an account
@@ -85,13 +83,13 @@ struct Envelope {
     /// The kind of the events, such as `order`
     #[arg(long)]
     kind: Option<String>,
-    /// What the events belong to, such as a request
+    /// A correlation id, such as the id of a request
     #[arg(long)]
     correlation: Option<String>,
     /// The event that caused these events
     #[arg(long)]
     causation: Option<String>,
-    /// A name for these events: if you repeat the command, they are published only once
+    /// An idempotency key: if you repeat the command, the events are published only once
     #[arg(long)]
     id: Option<String>,
 }
@@ -196,7 +194,7 @@ impl Publish {
         let mut is_duplicate = true;
         let (mut shown, mut is_shown) = (Instant::now(), false);
         loop {
-            // With an id, the same input must always be divided in the same way.
+            // With an id, the same input must always be split into the same requests.
             let lines = if id.is_some() {
                 source.take_all(MAX_REQUEST_EVENTS)
             } else {

@@ -1,4 +1,4 @@
-//! `disruptor event read` and `disruptor event tap`: print events, and go on after a broken connection.
+//! `disruptor event read` and `disruptor event tap`: print events, and resume after a broken connection.
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, Write};
@@ -22,19 +22,19 @@ use crate::output::{Format, plain, write_item};
 pub(crate) struct Read {
     /// The pipeline's name
     pipeline: String,
-    /// The sequence of the first event, `live` for new ones, or `-10` for the last ten
+    /// Where to start: a sequence, `live` for new events, or `-10` for the last ten
     #[arg(long, allow_hyphen_values = true)]
     from: Option<String>,
-    /// Go on with new events as they come, also after a restart of the server
+    /// Keep printing new events as they arrive, even across server restarts
     #[arg(long, short)]
     follow: bool,
     /// Stop after this many events
     #[arg(long, short = 'n')]
     limit: Option<u64>,
-    /// Print only events that this stage has handled and let pass
+    /// Print only events that have passed this stage
     #[arg(long, value_name = "STAGE")]
     after: Option<String>,
-    /// Print only the data, a line for each event
+    /// Print only the data, one line per event
     #[arg(long)]
     data: bool,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Read {
 pub(crate) struct Tap {
     /// The pipeline's name
     pipeline: String,
-    /// The stage; without one, events are shown as soon as they are on the disk
+    /// The stage [default: show events as soon as they are on disk]
     stage: Option<String>,
     /// Stop after this many events
     #[arg(long, short = 'n')]

@@ -11,7 +11,7 @@ use disruptor_decode::{ColumnType, CsvOptions, Decoder, ErrorKind, Events, Forma
 
 use crate::failure::Failure;
 
-/// The size at which [`Source::take`] adds no more events.
+/// [`Source::take`] adds no more events once it has reached this size.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -19,19 +19,19 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// How to split a file into events.
 #[derive(Debug, Args)]
 pub(super) struct Decoding {
-    /// The format of the input [default: from the file's name, or else from its first line]
+    /// The format of the input [default: detected from the file name or the first line]
     #[arg(long)]
     format: Option<InputFormat>,
-    /// The separator of a table, such as `;` or `tab` [default: from the header]
+    /// The CSV separator, such as `;` or `tab` [default: detected from the header]
     #[arg(long, value_name = "CHAR")]
     separator: Option<String>,
-    /// The decimal mark of a table: `point` or `comma` [default: from the numbers]
+    /// The decimal mark in CSV: `point` or `comma` [default: detected from the numbers]
     #[arg(long, value_name = "MARK")]
     decimal: Option<disruptor_decode::DecimalMark>,
-    /// The types of a table's columns, such as `zip:string,price:number` [default: from the first values]
+    /// The CSV column types, such as `zip:string,price:number` [default: inferred from the first values]
     #[arg(long, value_name = "COLUMN:TYPE,…")]
     types: Vec<String>,
-    /// Publish all values of a table as strings
+    /// Publish all CSV values as strings
     #[arg(long)]
     text: bool,
 }
@@ -64,10 +64,10 @@ impl Decoding {
     }
 }
 
-/// Decodes on a thread of its own, so that more events arrive during a request.
+/// Decodes on a separate thread, so that more events can be read while a request is in flight.
 pub(super) struct Source {
     batches: Receiver<Result<Events, Failure>>,
-    /// What has arrived and wasn't taken yet. An error comes last.
+    /// Events that were decoded but not taken yet, or the error that ended the input.
     ready: Option<Result<Events, Failure>>,
 }
 
@@ -86,17 +86,19 @@ impl Source {
         Ok(Self { batches, ready: None })
     }
 
-    /// Waits for an event, and returns those that are there, up to this many. Returns nothing at the end.
+    /// Waits for at least one event, and returns up to `max_events`. The result is empty at the end of the
+    /// input.
     pub(super) fn take(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
         self.collect(max_events, false)
     }
 
-    /// Returns exactly this many events, or fewer before the end or an error.
+    /// Returns exactly `max_events` events, or fewer if the input ends or has an error first.
     pub(super) fn take_all(&mut self, max_events: usize) -> Result<Vec<u8>, Failure> {
         self.collect(max_events, true)
     }
 
-    /// Waits for what comes next, and returns whether that is the end, or `None` if it is an error.
+    /// Waits for the next item, and returns whether the input has ended. Returns `None` if the next item is
+    /// an error.
     pub(super) fn has_ended(&mut self) -> Option<bool> {
         self.ready = self.ready.take().or_else(|| self.batches.recv().ok());
         self.ready.as_ref().map_or(Some(true), |next| next.is_ok().then_some(false))
@@ -130,8 +132,8 @@ impl Source {
     }
 }
 
-/// Sends lines as they arrive. A table or an array is held back until its end, so that an error in it
-/// publishes nothing.
+/// Sends lines as they arrive. CSV and JSON arrays are buffered until their end, so that nothing is published
+/// if they have an error.
 fn decode(
     input: impl Read + Send,
     mut decoder: Decoder,

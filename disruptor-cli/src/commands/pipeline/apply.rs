@@ -1,4 +1,4 @@
-//! `disruptor pipeline apply` and `disruptor pipeline diff`: pipelines as a file describes them.
+//! `disruptor pipeline apply` and `disruptor pipeline diff`: manage pipelines from a file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Format, confirm, show};
 
-/// Make the pipelines as a file describes them
+/// Create or update pipelines to match a file
 ///
-/// It creates those that are missing, and changes the definitions of others. Their events stay, and stages
-/// with the same name resume at their positions. The file has one definition, or a list `pipelines` as the
-/// server's configuration.
+/// Creates missing pipelines, and updates the definitions of existing ones. Their events are kept, and stages
+/// with the same name resume at their positions. The file holds either one definition or a `pipelines` list,
+/// as in the server's configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor pipeline diff disruptor.toml           what would change
@@ -30,10 +30,10 @@ use crate::output::{Format, confirm, show};
 pub(crate) struct Apply {
     /// The file, in TOML, YAML or JSON; `-` is the standard input
     file: PathBuf,
-    /// Also delete pipelines that the file doesn't have, with their events
+    /// Also delete pipelines that aren't in the file, with their events
     #[arg(long)]
     prune: bool,
-    /// Don't ask before something is lost
+    /// Don't ask for confirmation
     #[arg(long, short)]
     yes: bool,
 }
@@ -77,7 +77,7 @@ fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), Failure> {
     Ok((document, wanted))
 }
 
-/// The names of the stages in a definition, whatever keys a newer server adds to it.
+/// The stage names in a definition. Keys that a newer server adds are ignored.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct StageNames {
@@ -101,7 +101,7 @@ fn settings(definition: &Value) -> BTreeMap<String, Value> {
 }
 
 fn differences(server: &Value, file: &Definition) -> Vec<Difference> {
-    // Both are written in the same way, whatever the server leaves out.
+    // Normalizes the server's definition, so that omitted defaults don't show up as differences.
     let server = serde_json::from_value::<Definition>(server.clone()).map_or(server.clone(), |it| json!(it));
     let (server, file) = (settings(&server), settings(&json!(file)));
     let names: std::collections::BTreeSet<_> = server.keys().chain(file.keys()).collect();
@@ -176,7 +176,8 @@ impl Apply {
                         confirm(&question, self.yes)?;
                     }
                     let is_same = differences(&server, definition).is_empty();
-                    // Secrets may differ all the same, and only the server knows them.
+                    // Update even if nothing seems to differ: secrets may have changed, and only the server
+                    // knows them.
                     client.pipeline(name).change(&request).map_err(failed)?;
                     if is_same { "unchanged" } else { "changed" }
                 }

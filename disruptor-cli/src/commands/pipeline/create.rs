@@ -31,7 +31,7 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 #[group(id = "settings", multiple = true)]
 struct Settings {
-    /// The number of events that can wait for the disk: a power of two
+    /// The number of slots in the ring, a power of two
     #[arg(long)]
     size: Option<usize>,
     /// Whether several clients may publish at the same time: `multi` or `single`
@@ -43,10 +43,10 @@ struct Settings {
     /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`
     #[arg(long)]
     retention: Option<String>,
-    /// The largest size of an event, such as `1 MiB`
+    /// The maximum size of an event, such as `1 MiB`
     #[arg(long)]
     max_event: Option<String>,
-    /// Whether the servers of a cluster have replicas: `local`, `async` or `quorum`
+    /// How the pipeline is replicated in a cluster: `local` (not at all), `async` or `quorum`
     #[arg(long)]
     consistency: Option<String>,
 }

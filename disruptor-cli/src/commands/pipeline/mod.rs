@@ -41,7 +41,7 @@ pub(crate) enum Pipeline {
     /// List all pipelines with their state
     #[command(visible_alias = "ls")]
     List,
-    /// Show the stages of a pipeline: how far each is, and what it failed at
+    /// Show the stages of a pipeline, with their positions and last errors
     #[command(after_help = "Example:\n  disruptor pipeline get orders")]
     Get {
         /// The pipeline's name
@@ -58,12 +58,12 @@ pub(crate) enum Pipeline {
         #[arg(long = "format", visible_alias = "as", value_name = "FORMAT", value_enum, default_value_t = Form::Text)]
         form: Form,
     },
-    /// Tell whether a pipeline takes events and its stages run
+    /// Check that a pipeline accepts events and its stages are running
     Health {
         /// The pipeline's name
         name: String,
     },
-    /// Print the metrics of a pipeline, in the format of Prometheus
+    /// Print the metrics of a pipeline in Prometheus format
     Metrics {
         /// The pipeline's name
         name: String,
@@ -84,7 +84,7 @@ pub(crate) enum Pipeline {
         /// The names of the pipelines
         #[arg(required = true)]
         names: Vec<String>,
-        /// Don't ask
+        /// Don't ask for confirmation
         #[arg(long, short)]
         yes: bool,
     },
@@ -99,7 +99,7 @@ pub(crate) enum Form {
     Mermaid,
     /// For Graphviz
     Dot,
-    /// A picture
+    /// An SVG image
     Svg,
 }
 
@@ -174,7 +174,7 @@ impl Pipeline {
     }
 }
 
-/// Deletes a pipeline, after a question.
+/// Deletes a pipeline, after asking for confirmation.
 fn delete(client: &Client, name: &str, yes: bool) -> Result<(), Failure> {
     let pipeline = client.pipeline(name);
     let found = pipeline.get()?;

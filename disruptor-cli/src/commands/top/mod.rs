@@ -25,16 +25,16 @@ const FIELDS: &[&str] =
 
 /// Watch throughput, backlog and latency of every stage
 ///
-/// What has an alert is marked with `!`, and explained at the bottom.
+/// A row with an alert is marked with `!`, and the alert is explained at the bottom.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor top
   disruptor top --once -o json      the figures of one second, for programs")]
 pub(crate) struct Top {
-    /// The seconds between two looks
+    /// The time between samples, in seconds
     #[arg(long, visible_alias = "every", value_name = "SECONDS", default_value_t = 1.0)]
     interval: f64,
-    /// Print the figures once, and end; so does an output that isn't a terminal
+    /// Print one sample and exit. This is implied if the output isn't a terminal
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -57,7 +57,7 @@ impl Top {
             let figures = sampler.add(self.limits.ask(&client)?);
             return show(shared.output, &figures.to_json(), FIELDS);
         }
-        // A thread of its own asks the server, so that keys work while it doesn't answer.
+        // A separate thread polls the server, so that keys still work while the server doesn't respond.
         let (sender, looks) = sync_channel::<Look>(1);
         thread::spawn(move || {
             loop {
@@ -79,7 +79,7 @@ impl Top {
     }
 }
 
-/// Shows the figures until the user ends this.
+/// Shows the metrics until the user quits.
 fn watch(mut terminal: DefaultTerminal, looks: &Receiver<Look>, mut view: View) -> Result<(), Failure> {
     loop {
         while let Ok(look) = looks.try_recv() {

@@ -10,7 +10,7 @@ use super::Look;
 use crate::commands::figures::{Figures, Line, Pipeline, SERVER, Trouble};
 use crate::output::{duration, short};
 
-/// The order of the pipelines. Stages keep that of the flow.
+/// The sort order of the pipelines. Stages stay in the order of the flow.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Order {
     Attention,
@@ -92,7 +92,7 @@ impl View {
         }
     }
 
-    /// Returns all lines, with whether each is that of a stage.
+    /// Returns all lines, each with a flag that is true for a stage.
     fn lines(&self) -> impl Iterator<Item = (&str, &Line, bool)> {
         let pipelines = self.figures.iter().flat_map(|figures| &figures.pipelines);
         pipelines.flat_map(|it| {
