@@ -16,7 +16,7 @@ pub(crate) fn connect(shared: &Shared) -> Result<Client, Failure> {
 }
 
 /// Returns a client that retries for this long while the server is restarting or busy.
-pub(crate) fn connect_patiently(shared: &Shared, patience: Duration) -> Result<Client, Failure> {
+pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Result<Client, Failure> {
     // An outage causes several retries, but is reported only once.
     let last = Mutex::new(None::<Instant>);
     let tell = move |error: &Error| {
@@ -25,18 +25,18 @@ pub(crate) fn connect_patiently(shared: &Shared, patience: Duration) -> Result<C
             anstream::eprintln!("waiting for the server: {}", error.text());
         }
     };
-    Ok(builder(&Target::of(shared)?).retry_for(patience).on_wait(tell).build()?)
+    Ok(builder(&Target::of(shared)?).retry_for(retry_for).on_wait(tell).build()?)
 }
 
 /// Returns a pipeline whose calls wait for the server. A wrong name or address fails at once.
 pub(crate) fn pipeline_patiently(
     shared: &Shared,
     name: &str,
-    patience: Duration,
+    retry_for: Duration,
 ) -> Result<Pipeline, Failure> {
     match connect(shared)?.pipeline(name).get() {
         Err(error) if error.status() != Some(429) => Err(error.into()),
-        _ => Ok(connect_patiently(shared, patience)?.pipeline(name)),
+        _ => Ok(connect_with_retries(shared, retry_for)?.pipeline(name)),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::arguments::Shared;
 use crate::failure::{Code, Failure};
 
 /// The URL that is used when nothing selects a server.
-const DEFAULT: &str = "http://127.0.0.1:8080";
+const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 
 /// A stored server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) fn path() -> Result<PathBuf, Failure> {
     let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
     let configuration = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
     let configuration = configuration.ok_or_else(|| {
-        Failure::new(Code::Failed, "the variable HOME is missing, so there is no place for contexts")
+        Failure::new(Code::Failed, "$HOME isn't set, so contexts can't be stored")
             .help("set HOME or XDG_CONFIG_HOME, or use `--url` and `--token`")
     })?;
     Ok(configuration.join("disruptor/contexts.json"))
@@ -141,7 +141,7 @@ impl Target {
         let Some((context, name)) = stored else {
             let url = match &shared.url {
                 Some(url) => Setting { value: url.clone(), origin: origin("url") },
-                None => Setting { value: DEFAULT.to_owned(), origin: "default".to_owned() },
+                None => Setting { value: DEFAULT_URL.to_owned(), origin: "default".to_owned() },
             };
             return Ok(Self { url, token, ca });
         };

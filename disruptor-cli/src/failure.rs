@@ -127,7 +127,9 @@ fn hint(error: &Error) -> Option<String> {
     use api::Code::*;
     let Error::Refused(refusal) = error else {
         let hint = match error.connection_fault()? {
-            ConnectionFault::Certificate => "for a private certificate, name its authority with `--ca FILE`",
+            ConnectionFault::Certificate => {
+                "for a private certificate, pass its CA certificate with `--ca FILE`"
+            }
             ConnectionFault::Network => {
                 "start a server with `disruptor serve`, or choose one with `--url` or `disruptor context use`"
             }
@@ -145,7 +147,7 @@ fn hint(error: &Error) -> Option<String> {
         NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",
         NotJson => "an event is a JSON value; send other data with `--whole`",
         UnsupportedMediaType => "save the text as UTF-8, or send other data with `--whole`",
-        EventsRemoved => &format!("continue with `--from {}`, the first event that is left", refusal.first?),
+        EventsRemoved => &format!("continue with `--from {}`, the oldest retained event", refusal.first?),
         _ => return None,
     };
     Some(match &refusal.known[..] {

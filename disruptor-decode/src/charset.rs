@@ -1,4 +1,4 @@
-//! Converts a text that arrives in chunks to UTF-8.
+//! Converts chunked input to UTF-8.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::compression::container;
 use crate::error::{Error, ErrorKind};
 
 pub(crate) enum Charset {
-    /// The first bytes, until they reveal the encoding.
+    /// Buffers the first bytes until they reveal the encoding.
     Unknown(Vec<u8>),
     /// Passes through without a copy. Each format validates what it needs to.
     Utf8,
@@ -29,7 +29,7 @@ impl fmt::Debug for Charset {
 }
 
 impl Charset {
-    /// Returns a chunk in UTF-8 without a byte order mark, up to an error if it has one.
+    /// Returns a chunk as UTF-8 without a byte order mark. If it has an error, returns the part before it.
     #[inline]
     pub(crate) fn convert(&mut self, chunk: Bytes, is_last: bool) -> (Bytes, Option<Error>) {
         match self {
@@ -61,7 +61,7 @@ impl Charset {
     }
 }
 
-/// Returns the encoding of a text, and the length of its byte order mark.
+/// Returns the encoding of the input, and the length of its byte order mark.
 #[inline]
 fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
     if let Some(name) = container(head) {

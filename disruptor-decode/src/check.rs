@@ -29,15 +29,15 @@ impl Levels {
     }
 }
 
-/// Whether a text is one JSON value that isn't nested too deeply. The text must be UTF-8, which isn't checked
+/// Whether the input is one JSON value within the depth limit. The input must be UTF-8, which isn't checked
 /// here.
 #[must_use]
 pub fn is_value(text: &[u8]) -> bool {
     find_end(text, 0).is_some_and(|end| skip_space(text, end) == text.len())
 }
 
-/// Returns the ranges of the elements if a text is an array of JSON values that aren't nested too deeply. The
-/// text must be UTF-8, which isn't checked here.
+/// Returns the ranges of the elements, if the input is a JSON array whose values are within the depth limit.
+/// The input must be UTF-8, which isn't checked here.
 pub(crate) fn find_elements(text: &[u8]) -> Option<Vec<Range<usize>>> {
     let mut at = skip_space(text, 0);
     if *text.get(at)? != b'[' {
@@ -135,7 +135,7 @@ fn skip_key(text: &[u8], at: usize) -> Option<usize> {
 #[inline(always)]
 fn skip_string(text: &[u8], mut at: usize) -> Option<usize> {
     loop {
-        // Eight bytes at a time, up to one that matters.
+        // Scans eight bytes at a time, up to a quote, backslash or control character.
         while let Some(bytes) = text.get(at..)?.first_chunk() {
             let special = find_special(u64::from_le_bytes(*bytes));
             at += special;
@@ -162,8 +162,8 @@ fn skip_string(text: &[u8], mut at: usize) -> Option<usize> {
 #[inline]
 fn find_special(bytes: u64) -> usize {
     const ONES: u64 = u64::MAX / 255;
-    // The highest bit of each byte that is less than `limit`. A borrow may set it in later bytes, too, but
-    // not in the first.
+    // Sets the high bit of each byte that is less than `limit`. A borrow may also set it in later bytes, but
+    // never before the first match.
     let below = |bytes: u64, limit: u64| bytes.wrapping_sub(ONES * limit) & !bytes;
     let equal = |byte: u8| below(bytes ^ (ONES * u64::from(byte)), 1);
     let found = (below(bytes, 0x20) | equal(b'"') | equal(b'\\')) & (ONES * 0x80);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     proptest! {
-        /// Mutations of valid JSON reach every rule from both sides, which random text doesn't.
+        /// Mutations of valid JSON exercise both sides of every rule, which random text doesn't.
         #[test]
         fn agrees_with_serde_json_on_valid_json_and_on_every_mutation(text in json(), at in any::<Index>()) {
             prop_assert!(is_value(text.as_bytes()), "{text:?}");

@@ -6,7 +6,7 @@ use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// The magic numbers of what isn't plain text. Only gzip and zstd can be read.
+/// The magic numbers of binary formats. Only gzip and zstd can be read.
 const CONTAINERS: [(&[u8], &str); 9] = [
     (b"\x1f\x8b", "gzip"),
     (b"\x28\xb5\x2f\xfd", "zstd"),
@@ -32,7 +32,7 @@ pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
 /// The result of [`decompress`].
 #[non_exhaustive]
 pub struct Decompressed<'a> {
-    /// Reads the plain bytes.
+    /// Reads the decompressed bytes.
     pub reader: Box<dyn Read + Send + 'a>,
     /// Whether the source is compressed.
     pub is_compressed: bool,

@@ -1,4 +1,4 @@
-//! Decodes a text that arrives in chunks.
+//! Decodes input that arrives in chunks.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -11,12 +11,12 @@ use crate::options::{Format, Options};
 use crate::table::{BATCH_FACTOR, Table, looks_like_header};
 use crate::values::{Values, is_unfinished};
 
-/// How much of a first line decides the layout. An array may have all its events on that line.
+/// How much of the first line is used to detect the format. An array may have all its events on that line.
 const MAX_FIRST_LINE_BYTES: usize = 64 << 10;
 
-/// Decodes a text that arrives in chunks. [`push`](Self::push) each, and iterate to get the events that are
-/// complete. After an error, iteration continues with the next line, row or value, unless the error
-/// [is fatal](Error::is_fatal).
+/// Decodes input that arrives in chunks. [`push`](Self::push) each chunk, and iterate to get the complete
+/// events. After an error, iteration continues with the next line, row or value, unless the error [is
+/// fatal](Error::is_fatal).
 ///
 /// The events and errors don't depend on where the chunks end.
 #[derive(Debug)]
@@ -27,17 +27,17 @@ pub struct Decoder {
     /// UTF-8 that isn't split yet.
     text: Bytes,
     end: End,
-    /// Whether the last attempt has found that `text` holds nothing complete.
+    /// Whether the last attempt found no complete event in `text`.
     is_starved: bool,
-    /// Follows the events that were returned last.
+    /// An error to return after the events that were returned last.
     error: Option<Error>,
-    /// Follows the end of `text`.
+    /// An error to return once `text` is used up.
     charset_error: Option<Error>,
 }
 
 #[derive(Debug)]
 enum Layout {
-    /// The first line decides. So many blank lines came before it.
+    /// The format will be detected from the first non-blank line. Counts the blank lines before it.
     Unknown(u64),
     Lines(Lines),
     Values(Values),
@@ -46,7 +46,7 @@ enum Layout {
 }
 
 impl Decoder {
-    /// Starts at the beginning of a text.
+    /// Starts at the beginning of the input.
     #[must_use]
     pub fn new(options: Options) -> Self {
         let layout = match options.format {
@@ -67,15 +67,16 @@ impl Decoder {
         }
     }
 
-    /// Starts at a [`checkpoint`](Self::checkpoint), after so many lines.
+    /// Starts at a [`checkpoint`](Self::checkpoint), after the given number of lines.
     #[must_use]
     pub fn resume(options: Options, lines: u64) -> Self {
         let layout = Layout::Lines(Lines::new(options.format != Format::Text, lines));
         Self { charset: Charset::Utf8, layout, ..Self::new(options) }
     }
 
-    /// Returns how many of the last bytes aren't decoded yet, and how many lines precede them, if another
-    /// decoder can [`resume`](Self::resume) there. That holds for UTF-8 with an event on each line.
+    /// Returns the number of trailing bytes that aren't decoded yet, and the number of lines before them, if
+    /// another decoder can [`resume`](Self::resume) there. That is only possible for UTF-8 with one event per
+    /// line.
     #[must_use]
     pub fn checkpoint(&self) -> Option<(usize, u64)> {
         match (&self.charset, &self.layout) {
@@ -84,7 +85,7 @@ impl Decoder {
         }
     }
 
-    /// Whether no part of an event is waiting for its rest.
+    /// Whether no partial event is buffered.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.text.trim_ascii().is_empty()
@@ -103,7 +104,7 @@ impl Decoder {
         memchr::memchr2(b'\n', b'\r', text).map(|_| at.lines + 1)
     }
 
-    /// Returns what the text has turned out to be: `Json` stands for arrays and values that span lines.
+    /// Returns the detected format. `Json` stands for arrays and values that span lines.
     #[must_use]
     pub fn format(&self) -> Option<Format> {
         match self.layout {
@@ -120,17 +121,18 @@ impl Decoder {
         self.add(chunk, End::Open);
     }
 
-    /// Says that nothing more is there for now. A last line with a whole object or array then counts.
+    /// Signals that no more data is available for now. An unterminated last line is then decoded if it holds
+    /// a complete object or array.
     pub fn idle(&mut self) {
         self.add(Bytes::new(), End::Idle);
     }
 
-    /// Takes the last line as complete. More lines may follow.
+    /// Treats the last line as complete. More lines may follow.
     pub fn flush(&mut self) {
         self.add(Bytes::new(), End::Flushed);
     }
 
-    /// Ends the text.
+    /// Signals the end of the input.
     pub fn finish(&mut self) {
         self.add(Bytes::new(), End::Finished);
     }
@@ -151,7 +153,7 @@ impl Decoder {
         self.end = if error.is_some() { End::Open } else { end };
         self.charset_error = error;
         if self.text.is_empty() {
-            // Most chunks begin with a line, and aren't copied.
+            // Most chunks start at a line boundary, so they aren't copied.
             self.text = chunk;
         } else if !chunk.is_empty() {
             let mut text = BytesMut::from(std::mem::take(&mut self.text));
@@ -160,7 +162,7 @@ impl Decoder {
         }
     }
 
-    /// Decides the layout by the first line that isn't blank, once that is there.
+    /// Detects the format from the first non-blank line, once that has arrived.
     fn choose_layout(&mut self, mut lines_before: u64) {
         let blank = &self.text[..skip_space(&self.text, 0)];
         let blank =
@@ -236,7 +238,7 @@ impl Iterator for Decoder {
     }
 }
 
-/// Decodes a whole text.
+/// Decodes a complete input.
 ///
 /// # Errors
 /// Returns the first [`Error`] in it.

@@ -26,9 +26,10 @@ pub struct Error {
 pub enum ErrorKind {
     /// The data is malformed.
     Invalid,
-    /// The data isn't JSON, and may have another format.
+    /// The data isn't JSON, but may be in another format.
     NotJson,
-    /// A table has a value that one of the [`CsvOptions`](crate::CsvOptions) would explain.
+    /// A CSV value is ambiguous or unexpected, and one of the [`CsvOptions`](crate::CsvOptions) would resolve
+    /// that.
     Ambiguous,
     /// The encoding or compression isn't supported.
     Encoding,
@@ -36,7 +37,7 @@ pub enum ErrorKind {
     TooLarge,
 }
 
-/// A location in a text: the number of lines before it, and of bytes before it on its line.
+/// A location in the input: the number of lines before it, and its byte offset within the line.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Location {
     pub(crate) lines: u64,
@@ -48,7 +49,7 @@ impl Location {
         Self { lines, bytes: 0 }
     }
 
-    /// Moves over a text, which must not end between a CR and its LF.
+    /// Advances past `text`, which must not end between a CR and its LF.
     pub(crate) fn advance(&mut self, text: &[u8]) {
         let ends = memchr::memchr2_iter(b'\n', b'\r', text).filter(|at| !text[*at..].starts_with(b"\r\n"));
         let (count, last) = ends.fold((0, None), |(count, _), at| (count + 1, Some(at)));
@@ -72,7 +73,7 @@ impl Error {
         Self::invalid("the request has no event").help("send one: curl -d '{\"quantity\": 5}' URL")
     }
 
-    /// Replaces the fix, for callers that know how their users spell it.
+    /// Replaces the hint, so that a caller can use the syntax that its users write.
     #[must_use]
     pub fn help(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
@@ -87,7 +88,7 @@ impl Error {
         Self::new(ErrorKind::TooLarge, text)
     }
 
-    /// Explains why a text that begins at `at` isn't one JSON value.
+    /// Explains why the input that begins at `at` isn't one JSON value.
     #[cold]
     pub(crate) fn not_a_value(text: &[u8], at: Location) -> Self {
         match utf8(text, at).map(serde_json::from_str::<IgnoredAny>) {
@@ -111,7 +112,7 @@ impl Error {
     }
 }
 
-/// Validates a text that begins at `at`.
+/// Validates input that begins at `at`.
 #[inline]
 pub(crate) fn utf8(text: &[u8], mut at: Location) -> Result<&str, Error> {
     str::from_utf8(text).map_err(|error| {

@@ -1,4 +1,4 @@
-//! Decoded events, and the fast path that finds them in a whole JSON request.
+//! Decoded events, and the fast path that finds them in a complete JSON request.
 
 use std::iter;
 use std::ops::Range;
@@ -17,7 +17,7 @@ pub struct Events {
     text: Bytes,
     ranges: Vec<Range<usize>>,
     is_json: bool,
-    /// Something that the client may want to improve.
+    /// A suggestion for the client.
     pub hint: Option<&'static str>,
 }
 
@@ -43,8 +43,8 @@ impl Events {
         Self::new(text, ranges, true)
     }
 
-    /// Finds the events in a whole request: a JSON value, an array of events, or several values. If
-    /// `takes_text`, what doesn't look like JSON is one event.
+    /// Finds the events in a complete request: a JSON value, an array of events, or several values. With
+    /// `takes_text`, a body that doesn't look like JSON is one event.
     ///
     /// # Errors
     /// Returns the first [`Error`] in the request.
@@ -74,7 +74,7 @@ impl Events {
         let mut ranges = match find_values(json) {
             Ok(ranges) => ranges,
             Err(_) if takes_text && !event.starts_with(['{', '[', '"']) => {
-                let hint = "this isn't JSON, so the event is a text";
+                let hint = "this isn't JSON, so the event is stored as text";
                 return Ok(Self { hint: Some(hint), ..Self::one(text) });
             }
             Err(error) => return Err(Error::not_json(&error, start)),

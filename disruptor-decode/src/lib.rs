@@ -1,5 +1,5 @@
 //! Splits JSON, NDJSON, CSV and text into events. The server's HTTP API, its inputs and the CLI all use this
-//! crate, so the same bytes give the same events by every way in.
+//! crate, so the same bytes yield the same events however they arrive.
 //!
 //! ```
 //! use disruptor_decode::{Format, Options};

@@ -1,4 +1,4 @@
-//! An event on each line.
+//! One event per line.
 
 use bytes::Bytes;
 
@@ -8,26 +8,26 @@ use crate::events::Events;
 
 pub(crate) const BOM: &[u8] = "\u{FEFF}".as_bytes();
 
-/// What a splitter has found at the start of a text.
+/// What a splitter has found at the start of its input.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
-    /// The number of bytes that are dealt with.
+    /// The number of bytes consumed.
     pub(crate) consumed: usize,
     pub(crate) events: Option<Events>,
-    /// What is wrong after the events.
+    /// The error that follows the events, if any.
     pub(crate) error: Option<Error>,
     /// Whether it has stopped early, to limit the size of the events.
     pub(crate) is_full: bool,
 }
 
-/// How complete a text is.
+/// Whether more input can follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum End {
-    /// More is on its way.
+    /// More input is expected.
     Open,
-    /// Nothing more is there now. A last line counts if it can't be continued.
+    /// No more input is available for now. The last line is decoded if nothing could extend it.
     Idle,
-    /// A last line counts without a line break, but more lines may follow.
+    /// The last line is decoded even without a line break, but more lines may follow.
     Flushed,
     /// Nothing follows.
     Finished,
@@ -36,13 +36,13 @@ pub(crate) enum End {
 #[derive(Debug)]
 pub(crate) struct Lines {
     is_json: bool,
-    /// Whether a lone CR ends a line. In plain text it does if it ends the first one: later, it is more
-    /// likely to redraw a progress bar.
+    /// Whether a lone CR ends a line. In plain text it only does if the first line ends with one; otherwise a
+    /// CR is more likely to redraw a progress bar.
     ends_at_cr: Option<bool>,
     /// The number of lines that have ended.
     count: u64,
     is_after_cr: bool,
-    /// Whether the rest of a line that is too long is still to come.
+    /// Whether the rest of an overlong line still has to be skipped.
     is_discarding: bool,
 }
 
@@ -58,7 +58,7 @@ impl Lines {
         (is_plain && !self.is_after_cr && !self.is_discarding).then_some(self.count)
     }
 
-    /// Splits a text up to its first error.
+    /// Splits the input up to its first error.
     pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
         if self.ends_at_cr.is_none() {
             self.ends_at_cr = match memchr::memchr2(b'\n', b'\r', text).map(|at| &text[at..]) {

@@ -1,9 +1,9 @@
-//! What users can say about their data.
+//! The options with which users describe their data.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// How a text is split into events.
+/// How the input is split into events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Format {
@@ -11,11 +11,11 @@ pub enum Format {
     Ndjson,
     /// An array of events, or JSON values on one or several lines each.
     Json,
-    /// Like `Json`, except that a first line with a whole array of anything but objects is one event.
+    /// Like `Json`, except that a first line holding a complete array of non-objects is one event.
     JsonOrNdjson,
-    /// Like `Json`, except that a first line with a whole array is always one event.
+    /// Like `Json`, except that a first line holding a complete array is always one event.
     NdjsonFile,
-    /// A table with a header. Each row becomes an object.
+    /// CSV with a header. Each row becomes an object.
     Csv,
     /// Each line is an event, whatever it contains.
     Text,
@@ -24,7 +24,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Returns the format that a file's name promises. Suffixes of rotation and compression don't matter.
+    /// Returns the format that a file name implies. Rotation and compression suffixes are ignored.
     #[must_use]
     pub fn of_file(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
@@ -42,15 +42,15 @@ impl Format {
     }
 }
 
-/// How to decode a text.
+/// How to decode the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
     /// The format.
     pub format: Format,
-    /// How to read a table.
+    /// The CSV options.
     pub csv: CsvOptions,
-    /// The size of the largest line, row or value. The default is 16 MiB.
+    /// The maximum size of a line, row or value. The default is 16 MiB.
     pub max_event_bytes: usize,
 }
 
@@ -62,7 +62,7 @@ impl Options {
     }
 }
 
-/// What a table doesn't say about itself.
+/// Overrides for what is otherwise detected from the CSV data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CsvOptions {
     pub(crate) separator: Option<u8>,
@@ -71,7 +71,7 @@ pub struct CsvOptions {
     pub(crate) syntax: Syntax,
 }
 
-/// Where users write [`CsvOptions`]. Errors spell their fix in that way.
+/// The syntax in which users write [`CsvOptions`]. Hints in errors use the same syntax.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Syntax {
@@ -104,7 +104,7 @@ impl Syntax {
 }
 
 impl CsvOptions {
-    /// Returns the defaults, for users who write options in this way.
+    /// Returns the defaults, with hints in this syntax.
     #[must_use]
     pub fn new(syntax: Syntax) -> Self {
         Self { syntax, ..Self::default() }

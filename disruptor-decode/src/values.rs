@@ -11,7 +11,7 @@ use crate::lines::{BOM, End, Step};
 #[derive(Debug)]
 pub(crate) struct Values {
     state: State,
-    /// Whether an outermost array holds events, instead of being one.
+    /// Whether a top-level array is a list of events, instead of a single event.
     unrolls_arrays: bool,
     pub(crate) at: Location,
 }
@@ -22,7 +22,7 @@ enum State {
     AfterBracket,
     AfterComma,
     AfterElement,
-    /// After an error, up to the next line that begins with `{`.
+    /// Skipping after an error, up to the next line that begins with `{`.
     Discarding,
 }
 
@@ -31,7 +31,7 @@ impl Values {
         Self { state: State::Outside, unrolls_arrays, at: Location::after_lines(lines_before) }
     }
 
-    /// Splits a text up to its first error.
+    /// Splits the input up to its first error.
     pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
         let (mut ranges, mut consumed, mut error) = (Vec::new(), 0, None);
         let location = |mut start: Location, offset: usize| {
@@ -74,7 +74,7 @@ impl Values {
                         (begin + length, if state == State::Outside { state } else { State::AfterElement })
                     }
                     Err(invalid) => {
-                        // Nothing tells where the next element of an array begins.
+                        // After an error in an array, there is no way to find its next element.
                         error = Some(if state == State::Outside { invalid } else { invalid.fatal() });
                         (begin + 1, State::Discarding)
                     }
@@ -87,7 +87,7 @@ impl Values {
     }
 }
 
-/// Returns the length of the value at the start of a text, or `None` if more of it may come.
+/// Returns the length of the value at the start of the input, or `None` if the value may be incomplete.
 fn value_length(
     text: &[u8],
     end: End,
@@ -117,7 +117,7 @@ fn value_length(
     Ok(length)
 }
 
-/// Whether a text is the start of a JSON value.
+/// Whether the input is a prefix of a JSON value.
 pub(crate) fn is_unfinished(text: &[u8]) -> bool {
     let is_cut = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
     // serde_json calls a number invalid if it ends before a digit that it needs.

@@ -1,4 +1,4 @@
-//! What texts become, in every encoding and however they are cut into chunks.
+//! The events that inputs decode to, in every encoding and however they are split into chunks.
 
 use bytes::Bytes;
 use disruptor_decode::{Decoder, Events, Format, Options, decode};

@@ -4,7 +4,7 @@
 use crate::limits::deeper;
 use crate::tree::{Constant, Id, Node, Tree};
 
-/// The most fields that the fast path reads.
+/// The maximum number of fields that the fast path reads.
 pub(crate) const MAX_FIELDS: usize = 8;
 
 /// If a filter uses its input only as `.key`, turns those nodes into [`Node::Field`], and returns the keys.

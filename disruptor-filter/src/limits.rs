@@ -3,25 +3,25 @@
 
 use std::cell::Cell;
 
-/// The longest filter.
+/// The maximum length of a filter.
 pub(crate) const MAX_FILTER_BYTES: usize = 16 << 10;
 
 /// How deeply JSON text may be nested.
 pub(crate) const MAX_JSON_DEPTH: usize = 512;
 
-/// The most nulls that an assignment may put before a new element. The index can come from an event.
+/// The maximum number of nulls with which an assignment may pad an array. The index can come from an event.
 pub(crate) const MAX_PADDING: usize = 1_000_000;
 
-/// The most iterations of loops and recursive calls.
+/// The maximum number of loop iterations and recursive calls.
 const MAX_STEPS: u64 = if cfg!(test) { 100_000 } else { 10_000_000 };
 
-/// How many expressions may be active at once. This many fit on the large stack, also in a debug build.
+/// The maximum depth of nested evaluation. It fits on the large stack, even in a debug build.
 const MAX_DEPTH: u32 = 50_000;
 
-/// This many fit on the caller's stack.
+/// The depth that fits on the caller's stack.
 const SHALLOW_DEPTH: u32 = if cfg!(debug_assertions) { 64 } else { 192 };
 
-/// The system provides only the pages that are used.
+/// The OS only commits the pages that are used.
 const LARGE_STACK_BYTES: usize = 512 << 20;
 
 /// A limit that a filter has reached. `try` can't catch it.
@@ -40,7 +40,7 @@ impl std::fmt::Display for Exceeded {
     }
 }
 
-/// What is left for the current event.
+/// The remaining budget for the current event.
 pub(crate) struct Budget {
     steps: Cell<u64>,
     depth: Cell<u32>,

@@ -82,7 +82,7 @@ impl Decimal {
         }
     }
 
-    /// The number of digits before the decimal point; negative for zeros behind it.
+    /// The number of digits before the decimal point; negative for zeros after it.
     fn point(&self) -> i64 {
         self.digits.len().max(1) as i64 + self.exponent
     }

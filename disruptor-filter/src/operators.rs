@@ -21,7 +21,7 @@ pub(crate) enum Operator {
     LessOrEqual,
     Greater,
     GreaterOrEqual,
-    /// That of `//=`.
+    /// The operator of `//=`.
     Otherwise,
 }
 

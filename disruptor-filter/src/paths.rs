@@ -10,7 +10,7 @@ use crate::operators::Outcome;
 use crate::value::{Map, Value, sorted_indices};
 
 /// Returns `target[key]`, or `None` for a key of the wrong type, which [`index_error`] explains. The two are
-/// apart because `.[key]?` has no use for a message.
+/// separate because `.[key]?` needs no message.
 #[inline]
 pub(crate) fn try_index<'a>(target: &Value<'a>, key: &Value<'a>) -> Option<Value<'a>> {
     Some(match (target, key) {
@@ -58,7 +58,7 @@ pub(crate) fn index<'a>(target: &Value<'a>, key: &Value<'a>) -> Outcome<'a> {
     try_index(target, key).ok_or_else(|| index_error(target, key))
 }
 
-/// Resolves an index, which counts from the end if it is negative. The result may lie behind the end.
+/// Resolves an index, which counts from the end if it is negative. The result may lie past the end.
 fn position(key: &Value<'_>, length: usize) -> Option<usize> {
     let index = key.as_f64().filter(|index| !index.is_nan())? as i64;
     usize::try_from(if index < 0 { index + length as i64 } else { index }).ok()
@@ -147,7 +147,7 @@ fn put<'a>(target: &mut Value<'a>, key: &Value<'a>, new: Value<'a>) -> Result<()
     Ok(())
 }
 
-/// Deletes several paths at once: all indices of an array count from before any of them is deleted.
+/// Deletes several paths at once. All array indices refer to the array before any deletion.
 pub(crate) fn delete<'a>(mut root: Value<'a>, paths: &[Value<'a>]) -> Outcome<'a> {
     let path = |at: usize| {
         let wrong = || format!("Path must be specified as array, not {}", paths[at].type_name());
@@ -162,7 +162,7 @@ pub(crate) fn delete<'a>(mut root: Value<'a>, paths: &[Value<'a>]) -> Outcome<'a
     Ok(root)
 }
 
-/// `paths` are sorted, lead to `target` with their first `depth` keys, and have more.
+/// `paths` are sorted and longer than `depth`, and their first `depth` keys lead to `target`.
 fn delete_below<'a>(target: &mut Value<'a>, paths: &[&[Value<'a>]], depth: usize) -> Result<(), String> {
     let mut doomed = Vec::new();
     for group in paths.chunk_by(|left, right| left[depth].equals(&right[depth])) {
@@ -204,7 +204,7 @@ fn delete_elements<'a>(items: &mut Vec<Value<'a>>, keys: &[&Value<'a>]) -> Resul
     for key in keys {
         match (key, key.as_f64()) {
             (Value::Object(slice), _) => kept[bounds(slice, items.len()).ok_or(BAD_SLICE)?].fill(false),
-            // jq takes this for the element behind the last.
+            // jq takes this for the element after the last.
             (_, Some(index)) if -1.0 < index && index < 0.0 => {}
             (_, Some(_)) => {
                 if let Some(is_kept) = position(key, items.len()).and_then(|at| kept.get_mut(at)) {

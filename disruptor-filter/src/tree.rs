@@ -6,10 +6,10 @@ use crate::value::{Str, Value};
 /// The index of a node.
 pub(crate) type Id = usize;
 
-/// The most arguments of a [`Native`].
+/// The maximum number of arguments of a [`Native`].
 pub(crate) const MAX_ARGUMENTS: usize = 3;
 
-/// A builtin that makes one value of its input and the values of its arguments.
+/// A builtin that computes one value from its input and its arguments.
 pub(crate) type Native = for<'a> fn(Value<'a>, &[Value<'a>]) -> Outcome<'a>;
 
 /// A scalar that threads can share, which a [`Value`] isn't.
@@ -73,7 +73,7 @@ pub(crate) enum Node {
         body: Id,
         handler: Option<Id>,
     },
-    /// `=`, or with an operator `+=` and its like.
+    /// `=`, or an update such as `+=` if there is an operator.
     Assign {
         path: Id,
         operator: Option<Operator>,
@@ -89,7 +89,7 @@ pub(crate) enum Node {
         patterns: Vec<Pattern>,
         body: Id,
     },
-    /// `foreach`, or without `extract` `reduce`.
+    /// `foreach`, or `reduce` if there is no `extract`.
     Fold {
         source: Id,
         patterns: Vec<Pattern>,

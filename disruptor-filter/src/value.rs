@@ -16,7 +16,7 @@ use crate::number::{self, Parsed};
 /// Members in the order of their insertion.
 pub(crate) type Map<'a> = indexmap::IndexMap<Str<'a>, Value<'a>, foldhash::fast::RandomState>;
 
-/// A tag of a whole word makes the many moves of values cheaper.
+/// A word-sized tag makes the frequent moves of values cheaper.
 #[derive(Clone, Debug, Default)]
 #[repr(u64)]
 pub(crate) enum Value<'a> {
@@ -238,7 +238,7 @@ impl<'a> Value<'a> {
         ["null", "boolean", "boolean", "number", "string", "array", "object"][self.rank()]
     }
 
-    /// The place of the type in the sort order, in which `false` and `true` are types of their own.
+    /// The rank of the type in the sort order, in which `false` and `true` are separate types.
     pub(crate) fn rank(&self) -> usize {
         match self {
             Self::Null => 0,
@@ -311,8 +311,8 @@ fn first_difference<'v, 'a: 'v>(pairs: impl Iterator<Item = (&'v Value<'a>, &'v 
     deeper(|| pairs.map(|(left, right)| left.compare(right)).find(|it| it.is_ne()).unwrap_or(Ordering::Equal))
 }
 
-/// Returns the indices of `keys` in sorted order, equal keys in their own. The standard library's sorts may
-/// panic on an order that isn't total.
+/// Returns the indices of `keys` in stable sorted order. The standard library's sorts may panic on an order
+/// that isn't total.
 pub(crate) fn sorted_indices(keys: &[Value<'_>]) -> Vec<usize> {
     fn sort(indices: &mut [usize], spare: &mut Vec<usize>, keys: &[Value<'_>]) {
         let middle = indices.len() / 2;
@@ -338,7 +338,7 @@ pub(crate) fn sorted_indices(keys: &[Value<'_>]) -> Vec<usize> {
     indices
 }
 
-/// Decodes UTF-8, with as many replacement characters as jq has for what is invalid.
+/// Decodes UTF-8, replacing invalid bytes with the same number of replacement characters as jq.
 #[inline]
 pub(crate) fn decode(bytes: &[u8]) -> Cow<'_, str> {
     simdutf8::basic::from_utf8(bytes).map_or_else(|_| Cow::Owned(repaired(bytes)), Cow::Borrowed)

@@ -44,7 +44,7 @@ impl Agent {
                 let agents = client.agents()?;
                 if agents.is_empty() {
                     anstream::eprintln!(
-                        "this server has no agents: programs show theirs with `Builder::agents`"
+                        "this server has no agents: a program exposes its agents with `Builder::agents`"
                     );
                 }
                 if shared.output.is_data() {
@@ -62,7 +62,9 @@ impl Agent {
             }
             Self::Restart { name } => {
                 client.restart_agent(&name)?;
-                anstream::eprintln!("`{name}` restarts once it has handled the messages that it has");
+                anstream::eprintln!(
+                    "`{name}` will restart once it has handled the messages that it has already received"
+                );
                 Ok(())
             }
         }

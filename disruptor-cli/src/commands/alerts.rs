@@ -14,7 +14,7 @@ use crate::output::show;
   disruptor alerts
   disruptor alerts orders -o json
 
-The exit code is 0 with and without alerts; `disruptor check` has the codes of a monitoring plugin.")]
+The exit code is 0 even if there are alerts. For monitoring, use `disruptor check`.")]
 pub(crate) struct Alerts {
     /// Show only this pipeline's alerts, and server-wide ones
     pipeline: Option<String>,

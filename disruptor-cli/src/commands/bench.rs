@@ -22,8 +22,8 @@ const FIELDS: &[&str] =
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor bench                              one client, one event at a time
-  disruptor bench --clients 64                 many clients share the writes to the disk
-  disruptor bench --clients 4 --batch 1000     the most events a second")]
+  disruptor bench --clients 64                 many clients share each disk write
+  disruptor bench --clients 4 --batch 1000     maximum throughput")]
 pub(crate) struct Bench {
     /// The number of concurrent clients
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
@@ -98,7 +98,7 @@ impl Bench {
             times.extend(result?);
         }
         if times.is_empty() {
-            return Err(Failure::new(Code::Failed, "no request has ended in time").help("measure for longer"));
+            return Err(Failure::new(Code::Failed, "no request completed in time").help("measure for longer"));
         }
         Ok((times, seconds))
     }

@@ -19,7 +19,7 @@ use crate::failure::{Code, Failure};
 use crate::output::show;
 
 /// How much of the end of the log goes into the bundle.
-const LOG: u64 = 1 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Collect diagnostics in one file, for a support request
 ///
@@ -100,9 +100,9 @@ impl Bundle {
             "url": target.url.value,
             "system": system,
         });
-        add("versions.json", "the versions of the program, the server and the system", pretty(&versions));
+        add("versions.json", "the versions of the CLI, the server and the OS", pretty(&versions));
         let asked = |value: Result<Value, disruptor_client::Error>| pretty(&value?);
-        add("health.json", "which pipelines take events", asked(client.health().map(|it| json!(it))));
+        add("health.json", "which pipelines accept events", asked(client.health().map(|it| json!(it))));
         let pipelines = client.pipelines().and_then(|all| {
             let details = all.iter().map(|status| client.pipeline(&status.name).get());
             Ok(json!(details.collect::<Result<Vec<_>, _>>()?))
@@ -111,8 +111,8 @@ impl Bundle {
         add("metrics.txt", "all metrics", client.metrics().map(String::into_bytes).map_err(Failure::from));
         add("alerts.json", "the active alerts", asked(client.alerts().map(|it| json!(it))));
         add("agents.json", "the state of each agent", asked(client.agents().map(|it| json!(it))));
-        let report = doctor::look(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
-        add("doctor.json", "what on this machine costs latency", report);
+        let report = doctor::inspect(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
+        add("doctor.json", "sources of latency on this machine", report);
         if let Some(file) = &self.config {
             let settings = config::settings(file).and_then(|all| pretty(&all));
             add("settings.json", "the settings of the server, without secrets", settings);
@@ -129,10 +129,10 @@ fn end_of(path: &Path) -> Result<Vec<u8>, Failure> {
     let read = || {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(LOG)))?;
+        file.seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_BYTES)))?;
         let mut text = vec![];
-        file.take(LOG).read_to_end(&mut text)?;
-        if length > LOG {
+        file.take(MAX_LOG_BYTES).read_to_end(&mut text)?;
+        if length > MAX_LOG_BYTES {
             let first = text.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
             text.drain(..first);
         }

@@ -96,7 +96,7 @@ impl Check {
 mod tests {
     use disruptor_client::api::{Alert, build};
 
-    use super::super::figures::tests::overview;
+    use super::super::metrics::tests::overview;
     use super::*;
 
     fn check(pipelines: &[&str]) -> Check {

@@ -73,7 +73,7 @@ impl Config {
             }
             Self::Validate { file } => {
                 Server::builder().config(&file).check()?;
-                anstream::eprintln!("{} is right", file.display());
+                anstream::eprintln!("{} is valid", file.display());
                 Ok(())
             }
             Self::Show { file, origin } => {
@@ -131,7 +131,7 @@ fn token(shared: &Shared, name: String, role: Allows) -> Result<(), Failure> {
         return show(shared.output, &json!({"token": secret, "entry": entry}), &[]);
     }
     let mut out = std::io::stdout().lock();
-    writeln!(out, "The token, which is shown only now:\n\n{secret}\n\nFor the configuration:\n")?;
+    writeln!(out, "The token, which is shown only once:\n\n{secret}\n\nFor the configuration:\n")?;
     writeln!(out, "[[server.tokens]]\nname = {}\nrole = \"{role}\"\nsha256 = \"{sha256}\"", json!(name))?;
     Ok(())
 }

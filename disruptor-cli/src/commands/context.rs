@@ -58,7 +58,7 @@ impl Command {
             }
             Self::Add { name } => {
                 let Some(url) = shared.url.clone() else {
-                    return Err(Failure::usage("the server's address is missing")
+                    return Err(Failure::usage("the server's URL is missing")
                         .help(format!("disruptor context add {name} --url http://127.0.0.1:8080")));
                 };
                 let context = Context { url, token: shared.token.clone(), ca: shared.ca.clone() };
@@ -92,7 +92,7 @@ fn target(context: &Context) -> Target {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor login https://events.example.com --name prod
-  disruptor login < token.txt                             for the present server")]
+  disruptor login < token.txt                             for the current server")]
 pub(crate) struct Login {
     /// The server's URL [default: the current server]
     address: Option<String>,
@@ -126,7 +126,8 @@ impl Login {
         client::builder(&target(&context)).build()?.version().map_err(|error| {
             let failure = Failure::from(error);
             if failure.code == Code::Denied {
-                return failure.help("the server's operator makes tokens with `disruptor config token NAME`");
+                return failure
+                    .help("the server's operator creates tokens with `disruptor config token NAME`");
             }
             failure
         })?;
@@ -153,9 +154,8 @@ fn ask(url: &str) -> Result<String, Failure> {
     // Files may begin with a byte order mark.
     let token = token.trim_start_matches('\u{feff}').trim().to_owned();
     if token.is_empty() {
-        return Err(
-            Failure::usage("the token is empty").help("`disruptor config token NAME` makes one for a server")
-        );
+        return Err(Failure::usage("the token is empty")
+            .help("`disruptor config token NAME` creates one for a server"));
     }
     Ok(token)
 }

@@ -19,7 +19,7 @@ use crate::output::{Format, YamlList, plain};
   disruptor journal verify data/orders
   disruptor journal dump data/orders --from 41
   disruptor journal export data/orders orders.ndjson
-  disruptor journal truncate data/orders           cut off what is damaged; stop the server first")]
+  disruptor journal truncate data/orders           remove the damaged tail; stop the server first")]
 pub(crate) struct Journal {
     #[command(subcommand)]
     command: Command,
@@ -42,8 +42,8 @@ impl Journal {
             Ok(false) if is_question => {
                 Err(Failure::new(Code::Failed, "nobody has agreed").help("answer `y`, or add `--yes`"))
             }
-            Ok(false) => Err(Failure::new(Code::Failed, "not everything can be read")
-                .help("`disruptor journal truncate DIRECTORY` cuts off what is damaged, and keeps it")),
+            Ok(false) => Err(Failure::new(Code::Failed, "part of the journal is unreadable")
+                .help("`disruptor journal truncate DIRECTORY` removes the damaged tail, and saves it next to the journal")),
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(error.into()),
             Err(error) => Err(Failure::new(Code::Failed, error.to_string())),
         }

@@ -10,9 +10,9 @@ mod config;
 mod context;
 mod doctor;
 mod event;
-mod figures;
 mod history;
 mod journal;
+mod metrics;
 mod monitor;
 mod overview;
 mod pipeline;
@@ -38,9 +38,9 @@ use crate::failure::Failure;
     after_help = "Examples:
   disruptor serve orders                           serve a durable stream `orders` on this machine
   disruptor event publish orders '{\"quantity\": 5}'
-  disruptor event read orders --follow             print events as they come
+  disruptor event read orders --follow             print events as they arrive
 
-Exit codes: 0 done, 1 failed, 2 wrong arguments or files, 3 no server can be reached,
+Exit codes: 0 success, 1 failure, 2 invalid arguments or files, 3 the server is unreachable,
 4 the token is missing or doesn't allow this, 5 no such pipeline"
 )]
 pub(crate) struct Arguments {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::figures::{Figures, Sampler};
+use super::metrics::{Metrics, Sampler};
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
@@ -21,8 +21,8 @@ use crate::output::{Format, duration, heading, plain, short, write_item};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor monitor system                     a line each second for the whole server
-  disruptor monitor pipeline orders -n 10      ten looks at each stage
-  disruptor monitor watch >> changes.log       a line when a stage gets slow, stuck or well again")]
+  disruptor monitor pipeline orders -n 10      ten samples of each stage
+  disruptor monitor watch >> changes.log       a line when a stage slows, stalls or recovers")]
 pub(crate) struct Monitor {
     #[command(subcommand)]
     what: What,
@@ -82,7 +82,7 @@ impl Monitor {
         }
         client::connect(shared)?.version()?;
         // A monitor keeps running while the server restarts.
-        let client = client::connect_patiently(shared, Duration::MAX)?;
+        let client = client::connect_with_retries(shared, Duration::MAX)?;
         let (mut sampler, mut printer) = (Sampler::default(), Printer::new(shared.output));
         let mut requests = [0.0; 2];
         let first = sampler.add(self.limits.ask(&client)?);
@@ -95,21 +95,21 @@ impl Monitor {
         if let What::System = self.what {
             requests = count_requests(&client.metrics()?);
         }
-        let mut troubles = BTreeMap::new();
+        let mut alerts = BTreeMap::new();
         for _ in 0..self.limit.unwrap_or(u64::MAX) {
             thread::sleep(Duration::from_secs_f64(self.interval));
-            let figures = sampler.add(self.limits.ask(&client)?);
+            let metrics = sampler.add(self.limits.ask(&client)?);
             match &self.what {
                 What::System => {
                     let now = count_requests(&client.metrics()?);
                     // The monitor's own requests don't count.
                     let rates = [(0, f64::from(self.limits.requests() + 1)), (1, 0.0)]
-                        .map(|(index, own)| (now[index] - requests[index] - own).max(0.0) / self.every);
+                        .map(|(index, own)| (now[index] - requests[index] - own).max(0.0) / self.interval);
                     requests = now;
-                    printer.print(SYSTEM, system(&figures, rates))?;
+                    printer.print(SYSTEM, system(&metrics, rates))?;
                 }
                 What::Pipeline { name } => {
-                    let pipeline = figures.pipelines.iter().find(|it| it.line.name == *name);
+                    let pipeline = metrics.pipelines.iter().find(|it| it.line.name == *name);
                     let missing = || Failure::new(Code::Missing, format!("`{name}` was deleted"));
                     let pipeline = pipeline.ok_or_else(missing)?;
                     let itself = std::iter::once((None, &pipeline.line));
@@ -123,7 +123,7 @@ impl Monitor {
                     }
                 }
                 What::Watch => {
-                    for change in changes(&mut troubles, &figures) {
+                    for change in changes(&mut alerts, &metrics) {
                         printer.print(CHANGES, change)?;
                     }
                 }
@@ -145,38 +145,38 @@ fn count_requests(metrics: &str) -> [f64; 2] {
     counts
 }
 
-fn system(figures: &Figures, [requests, errors]: [f64; 2]) -> Value {
-    let lines = || figures.pipelines.iter().map(|it| &it.line);
+fn system(metrics: &Metrics, [requests, errors]: [f64; 2]) -> Value {
+    let lines = || metrics.pipelines.iter().map(|it| &it.line);
     let latency = lines().filter_map(|line| line.latency).fold(0.0, f64::max);
     json!({
-        "pipelines": figures.count(),
+        "pipelines": metrics.count(),
         "events_per_second": lines().map(|line| line.rate).sum::<f64>(),
         "requests_per_second": requests,
         "errors_per_second": errors,
         "backlog": lines().map(|line| line.backlog).sum::<u64>(),
         "latency": (latency > 0.0).then_some(latency),
-        "attention": troubles(figures).len(),
+        "attention": alerts_by_subject(metrics).len(),
     })
 }
 
 /// Returns the alerts by subject: `orders` or `orders/notify`.
-fn troubles(figures: &Figures) -> BTreeMap<String, (String, String)> {
-    let mut troubles = BTreeMap::new();
-    for pipeline in &figures.pipelines {
+fn alerts_by_subject(metrics: &Metrics) -> BTreeMap<String, (String, String)> {
+    let mut alerts = BTreeMap::new();
+    for pipeline in &metrics.pipelines {
         let name = &pipeline.line.name;
         let stages = pipeline.stages.iter().map(|stage| (format!("{name}/{}", stage.name), stage));
         for (subject, line) in std::iter::once((name.clone(), &pipeline.line)).chain(stages) {
             if let Some(problem) = &line.problem {
-                troubles.insert(subject, (problem.kind.clone(), problem.text.clone()));
+                alerts.insert(subject, (problem.kind.clone(), problem.text.clone()));
             }
         }
     }
-    troubles
+    alerts
 }
 
 /// Returns a row for each alert that was raised or cleared.
-fn changes(before: &mut BTreeMap<String, (String, String)>, figures: &Figures) -> Vec<Value> {
-    let now = troubles(figures);
+fn changes(before: &mut BTreeMap<String, (String, String)>, metrics: &Metrics) -> Vec<Value> {
+    let now = alerts_by_subject(metrics);
     let is_new = |subject: &String, kind: &str| before.get(subject).is_none_or(|(before, _)| before != kind);
     let mut rows = vec![];
     for (subject, (kind, text)) in &now {
@@ -185,7 +185,7 @@ fn changes(before: &mut BTreeMap<String, (String, String)>, figures: &Figures) -
         }
     }
     for subject in before.keys().filter(|subject| !now.contains_key(*subject)) {
-        rows.push(json!({"state": "well", "subject": subject, "problem": "it works again"}));
+        rows.push(json!({"state": "well", "subject": subject, "problem": "it has recovered"}));
     }
     *before = now;
     rows
@@ -227,19 +227,19 @@ impl Printer {
 
 #[cfg(test)]
 mod tests {
-    use super::super::figures::tests::slow_figures;
+    use super::super::metrics::tests::slow_metrics;
     use super::*;
 
     #[test]
     fn a_change_is_told_once_and_its_end_too() {
-        let (mut before, slow) = (BTreeMap::new(), slow_figures());
+        let (mut before, slow) = (BTreeMap::new(), slow_metrics());
         let begun = changes(&mut before, &slow);
         assert_eq!(
             (begun.len(), &begun[0]["subject"], &begun[0]["state"]),
             (1, &json!("orders/notify"), &json!("slow"))
         );
         assert_eq!(changes(&mut before, &slow), [] as [Value; 0]);
-        assert_eq!(changes(&mut before, &Figures::default())[0]["state"], "well");
+        assert_eq!(changes(&mut before, &Metrics::default())[0]["state"], "well");
     }
 
     #[test]

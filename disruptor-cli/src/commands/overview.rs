@@ -10,7 +10,7 @@ use disruptor_client::{Client, Error};
 
 use crate::output::{count, duration};
 
-/// Limits that replace the server's for this command.
+/// Alert thresholds that override the server's for this command.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Limits {
     /// Warn if a stage lags by more than this many events [default: the server's rule]
@@ -46,7 +46,7 @@ impl Limits {
         if self.is_server_old.get() { 2 } else { 1 }
     }
 
-    /// Applies the limits for a server that is too old to take them.
+    /// Applies the thresholds locally, for a server that is too old to accept them.
     fn apply(&self, mut overview: Overview, now: SystemTime) -> Overview {
         let alerts = &mut overview.alerts;
         alerts.retain(|alert| alert.kind != AlertKind::Backlog || self.backlog.is_none());
@@ -97,7 +97,7 @@ impl Limits {
 mod tests {
     use std::time::Duration;
 
-    use super::super::figures::tests::overview;
+    use super::super::metrics::tests::overview;
     use super::*;
 
     #[test]

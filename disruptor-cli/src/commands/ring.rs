@@ -31,7 +31,10 @@ enum Command {
     #[command(alias = "list")]
     Ls,
     /// Show the stages of a ring, with their processes and counters
-    Inspect { name: String },
+    Inspect {
+        /// The ring's name
+        name: String,
+    },
     /// Remove rings and taps that no running process uses
     Clean {
         /// The rings and taps to remove [default: all]

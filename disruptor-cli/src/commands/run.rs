@@ -16,13 +16,13 @@ use crate::failure::{Code, Failure};
 use crate::output::{count, plain};
 
 /// How often to check for new events and errors.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long stages have to finish their current events after Ctrl-C.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of dead letters that are printed.
-const SHOWN: u64 = 10;
+const MAX_SHOWN_DEAD_LETTERS: u64 = 10;
 
 /// Run the pipelines in a file without a server
 #[derive(Debug, Args)]
@@ -30,10 +30,10 @@ const SHOWN: u64 = 10;
   cat orders.ndjson | disruptor run orders.toml
   tail -F gateway.log | disruptor run orders.toml --after check > checked.ndjson
 
-The file is the definition of a pipeline, or a configuration as for `serve`. Without inputs in it, the first
-pipeline reads the standard input: JSON, compressed or not. If no stage writes events anywhere, those that have
-passed the last stage are printed. The command ends when everything has passed, with exit code 1 if a stage
-gave up on events, and 2 if the input has an error.")]
+FILE is a pipeline definition or a server configuration. If it declares no inputs, the first
+pipeline reads JSON, optionally compressed, from the standard input. If no stage has an output, the
+events that pass the last stage are printed. The command exits once all events have been handled.
+The exit code is 1 if any event was dead-lettered, and 2 if the input has an error.")]
 pub(crate) struct Run {
     /// The file, in TOML, YAML or JSON
     file: PathBuf,
@@ -61,10 +61,10 @@ impl Run {
             if has_ended || local.is_interrupted() {
                 break !has_ended;
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         };
         for pipeline in local.pipelines() {
-            pipeline.stop(GRACE);
+            pipeline.stop(SHUTDOWN_TIMEOUT);
         }
         printer.print()?;
         let dead = report_dead(local.pipelines(), scratch.is_some())?;
@@ -79,7 +79,7 @@ impl Run {
         let events: u64 = local.pipelines().iter().map(|pipeline| pipeline.report().events).sum();
         if is_interrupted {
             let failure = Failure::new(Code::Failed, format!("stopped after {}", count(events, "event")));
-            return Err(failure.help("with `--data DIR`, the next run continues here"));
+            return Err(failure.help("with `--data DIR`, the next run resumes here"));
         }
         match dead {
             0 => Ok(()),
@@ -177,7 +177,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
         let first = letters.len() as i64 - count_of_run as i64;
         let (name, mut shown) = (&pipeline.spec().name, 0);
         let read = letters.read(first.max(0), |letter| {
-            if shown < SHOWN {
+            if shown < MAX_SHOWN_DEAD_LETTERS {
                 let data = String::from_utf8_lossy(letter.event.payload());
                 let (stage, event, reason) = (letter.consumer, letter.event.sequence, plain(letter.reason));
                 anstream::eprintln!("{name}/{stage}: event {event}: {reason}: {}", plain(&data));
@@ -185,8 +185,8 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
             shown += 1;
         });
         read.map_err(|error| failed(&error))?;
-        if shown > SHOWN {
-            let rest = count(shown - SHOWN, "more event");
+        if shown > MAX_SHOWN_DEAD_LETTERS {
+            let rest = count(shown - MAX_SHOWN_DEAD_LETTERS, "more event");
             let remedy = if is_temporary { ": run it again with `--data DIR` to keep them" } else { "" };
             anstream::eprintln!("{name}: and {rest}{remedy}");
         }

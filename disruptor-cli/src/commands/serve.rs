@@ -16,7 +16,7 @@ use crate::failure::{Code, Failure};
   disruptor serve --bind 127.0.0.1:9000 --data /var/lib/disruptor --config disruptor.toml
   disruptor serve --cluster --seed 10.0.0.2:7946 --nats nats://10.0.0.1:4222 --config disruptor.toml
 
-SIGTERM and Ctrl-C stop the server after the present requests, SIGHUP reads the configuration again.")]
+SIGTERM and Ctrl-C stop the server after in-flight requests finish. SIGHUP reloads its config.")]
 pub(crate) struct Serve {
     /// Pipelines to create if they don't exist
     #[arg(value_name = "PIPELINE")]

@@ -31,7 +31,7 @@ pub(crate) struct Man {
 impl Completions {
     pub(crate) fn run(self) -> Result<(), Failure> {
         let unknown = || {
-            Failure::usage("the variable SHELL names no shell that is known here")
+            Failure::usage("$SHELL doesn't name a supported shell")
                 .help("name one: `disruptor completions bash`")
         };
         let shell = self.shell.or_else(Shell::from_env).ok_or_else(unknown)?;

@@ -19,13 +19,13 @@ use crate::output::{count, plain, write_data};
 
 A pipeline's definition can have examples:
   examples:
-  - name: orders without a quantity are refused
+  - name: orders without a quantity are rejected
     given: [{quantity: 5, card: 1}, {card: 2}]
     passes: {check: [{quantity: 5, card: 1}], hide: [{quantity: 5}]}
-    rejects: {check: [\"\"]}                  a part of each reason
+    rejects: {check: [\"\"]}                  a substring of each reason
 
 Nothing leaves the machine: stages that write or send events, or run programs, let all of them pass.
-Exit codes: 0 all are right, 1 something is different, 2 the file has a mistake")]
+Exit codes: 0 all examples pass, 1 an example fails, 2 the file has an error")]
 pub(crate) struct Test {
     /// A pipeline definition, or a server configuration
     file: PathBuf,
@@ -56,10 +56,9 @@ impl Test {
                 anstream::eprintln!("{} as expected", count(all, "example"));
                 Ok(())
             }
-            (all, wrong) => Err(Failure::new(
-                Code::Failed,
-                format!("{wrong} of {} went otherwise", count(all, "example")),
-            )),
+            (all, wrong) => {
+                Err(Failure::new(Code::Failed, format!("{wrong} of {} failed", count(all, "example"))))
+            }
         }
     }
 }
@@ -88,7 +87,7 @@ fn print(out: &mut impl Write, pipeline: &str, result: &ExampleResult) -> io::Re
     }
     writeln!(out, "{red}differs{red:#} {pipeline}: {name}")?;
     for difference in &result.differences {
-        let what = if difference.is_about_refusals { "refuses" } else { "lets pass" };
+        let what = if difference.is_about_refusals { "rejects" } else { "passes" };
         writeln!(out, "  {bold}{}{bold:#} {what}:", difference.stage)?;
         for line in compare(&difference.expected, &difference.found) {
             match line {

@@ -190,8 +190,8 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("nobody can answer the question: {question}"))
-            .help("add `--yes` to go on without it"));
+        return Err(Failure::usage(format!("confirmation is needed, but there is no terminal: {question}"))
+            .help("add `--yes` to confirm"));
     }
     anstream::eprint!("{question} [y/N] ");
     let mut answer = String::new();

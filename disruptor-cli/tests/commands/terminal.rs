@@ -79,7 +79,7 @@ fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
         server.command(&["event", "generate", "orders", "--rate", rate]).spawn().expect("the program");
     for (rows, columns) in [(24, 80), (50, 160)] {
         let mut terminal = Terminal::start(&server, rows, columns, ("A", "B"));
-        let shown = terminal.wait_for(&["! orders/score: score is", "LATENCY", "q end", "s sort"]);
+        let shown = terminal.wait_for(&["! orders/score: score is", "LATENCY", "q quit", "s sort"]);
         // On a busy machine, writing files may be slow, too.
         let marked = shown.lines().find(|line| line.starts_with("! "));
         assert!(marked.is_some_and(|line| line.contains("score")), "{shown}");

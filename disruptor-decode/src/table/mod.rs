@@ -1,7 +1,7 @@
-//! Makes an object of each row of a table.
+//! Converts each CSV row to an object.
 //!
-//! Everything about a row follows from the rows before it and from the row itself. A file that is followed as
-//! it grows therefore gives the same events as one that is read at once.
+//! A row's result depends only on that row and the rows before it. A file that is followed as it grows
+//! therefore yields the same events as one that is read at once.
 
 mod number;
 mod row;
@@ -21,8 +21,8 @@ use types::Columns;
 /// The separators that are detected. The first one wins a tie.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
 
-/// The size of a batch as a multiple of the largest row. Each row repeats the header, so a small table can
-/// become a lot of JSON.
+/// The maximum size of a batch, as a multiple of the maximum row size. Each object repeats the column names,
+/// so a small CSV file can become a lot of JSON.
 pub(crate) const BATCH_FACTOR: usize = 16;
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct Table {
     columns: Option<Columns>,
     pub(crate) at: Location,
     is_after_cr: bool,
-    /// Whether the rest of an invalid row's first line is still to come.
+    /// Whether the rest of an invalid row's first line still has to be skipped.
     is_discarding: bool,
 }
 
@@ -42,7 +42,7 @@ impl Table {
         Self { options, reader: None, columns: None, at, is_after_cr: false, is_discarding: false }
     }
 
-    /// Splits a text up to its first error.
+    /// Splits the input up to its first error.
     pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
         let (mut json, mut ranges, mut consumed, mut error) = (Vec::new(), Vec::new(), 0, None);
         let max_json_bytes = max_bytes.saturating_mul(BATCH_FACTOR);
@@ -71,7 +71,7 @@ impl Table {
         Step { consumed, events, error, is_full }
     }
 
-    /// Deals with the row or line break at the start of a text. Returns its length, also with an error.
+    /// Consumes the row or line break at the start of the input. Returns its length, even if it has an error.
     fn take(
         &mut self,
         text: &[u8],
@@ -118,7 +118,7 @@ impl Table {
                 return Err((locate(error), length));
             }
             Err(cause) => {
-                // The quote is at fault, so the lines after it are rows of their own.
+                // The quote is the error, so the following lines are treated as separate rows.
                 self.is_discarding = line_break.is_none();
                 let error = match cause {
                     RowError::TooLarge => Error::too_large("row", self.at.lines, max_bytes),

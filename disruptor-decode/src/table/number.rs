@@ -12,10 +12,10 @@ const GROUPING: [char; 5] = [' ', '\u{A0}', '\u{202F}', '\'', '’'];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Number<'a> {
     sign: &'a str,
-    /// With its grouping.
+    /// Including thousands separators.
     whole: &'a str,
     fraction: &'a str,
-    /// With its `e`.
+    /// Including the `e`.
     exponent: &'a str,
 }
 
@@ -58,13 +58,13 @@ impl<'a> Number<'a> {
             || is_integer && self.whole.bytes().filter(u8::is_ascii_digit).count() > MAX_INTEGER_DIGITS
     }
 
-    /// Whether it could as well be a phone number: `+4930123456`, `555 123 456`.
+    /// Whether it could also be a phone number: `+4930123456`, `555 123 456`.
     pub(super) fn is_like_phone(&self) -> bool {
         self.fraction.is_empty()
             && (self.sign == "+" && self.whole.len() > 6 || self.whole.matches(' ').count() > 1)
     }
 
-    /// Whether it could as well be a list or a version: `100,200,300`.
+    /// Whether it could also be a list or a version: `100,200,300`.
     pub(super) fn is_like_list(&self) -> bool {
         self.fraction.is_empty() && self.whole.matches(['.', ',']).count() > 1
     }

@@ -7,7 +7,7 @@ use crate::lines::End;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cell<'a> {
-    /// Without its quotes, or else without the spaces around it.
+    /// The content without its quotes or, if unquoted, without surrounding spaces.
     pub(super) text: &'a str,
     pub(super) is_quoted: bool,
 }
@@ -16,7 +16,7 @@ pub(super) struct Cell<'a> {
 pub(super) enum RowError {
     Quote,
     TooLarge,
-    /// A whole row of this length isn't UTF-8.
+    /// A complete row of this length isn't valid UTF-8.
     Utf8 {
         length: usize,
     },
@@ -36,7 +36,7 @@ impl RowReader {
         Self { separator, reader, unquoted: Vec::new() }
     }
 
-    /// Returns the first row of a text and its length without the line break, or `None` if more may come.
+    /// Returns the first row and its length without the line break, or `None` if the row may be incomplete.
     pub(super) fn read(
         &mut self,
         text: &[u8],

@@ -22,7 +22,8 @@ pub(super) struct Columns {
     /// `None` for a table with one column.
     separator: Option<u8>,
     mark: Option<DecimalMark>,
-    /// Whether the table quotes every value, so that quotes say nothing. The header and the first row tell.
+    /// Whether every value is quoted, so that quotes don't imply a string. This is detected from the header
+    /// and the first row.
     quotes_all: Option<bool>,
 }
 
@@ -33,7 +34,7 @@ struct Column {
     key: Vec<u8>,
     kind: Option<ColumnType>,
     is_declared: bool,
-    /// Whether it has had placeholders, and no other values.
+    /// Whether the column has only had placeholders so far.
     has_only_placeholders: bool,
     /// Whether an empty cell is an empty string instead of `null`.
     is_verbatim: bool,
@@ -76,7 +77,7 @@ impl Columns {
         })
     }
 
-    /// Appends a row as an object. A row with an error decides nothing.
+    /// Appends a row as an object. A row with an error doesn't affect type inference.
     pub(super) fn write(&mut self, cells: &[Cell<'_>], json: &mut Vec<u8>) -> Result<(), Error> {
         self.check_width(cells)?;
         // Concatenated files repeat their header.
@@ -219,7 +220,7 @@ impl Column {
     }
 }
 
-/// Returns the decimal mark that a number proves.
+/// Returns the decimal mark, if the number is unambiguous about it.
 fn only_mark(text: &str) -> Option<DecimalMark> {
     match (Number::parse(text, Point), Number::parse(text, Comma)) {
         (Some(_), None) => Some(Point),
@@ -249,7 +250,7 @@ fn count(columns: usize) -> String {
     format!("{columns} column{}", if columns == 1 { "" } else { "s" })
 }
 
-/// Returns users' text for an error.
+/// Prepares user data for quoting in an error.
 fn shown(text: &str) -> String {
     let escape =
         |char: char| if char.is_control() { char.escape_debug().to_string() } else { char.to_string() };

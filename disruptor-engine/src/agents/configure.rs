@@ -190,7 +190,8 @@ mod tests {
     fn example_has_every_key_of_the_schema() {
         fn keys(schema: &Value, found: &mut BTreeSet<String>) {
             if let Some(properties) = schema["properties"].as_object() {
-                found.extend(properties.keys().cloned());
+                let current = properties.iter().filter(|(_, property)| property["deprecated"] != true);
+                found.extend(current.map(|(key, _)| key.clone()));
             }
             for part in schema.as_object().into_iter().flat_map(|object| object.values()) {
                 keys(part, found);

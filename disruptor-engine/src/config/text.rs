@@ -97,8 +97,6 @@ pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
-
     use super::*;
 
     #[test]

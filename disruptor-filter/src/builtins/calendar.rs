@@ -20,7 +20,7 @@ pub(super) const MONTHS: [&str; 12] = [
 
 const DAY_SECONDS: i64 = 86_400;
 
-/// Returns what a conversion of `strftime` and `strptime` abbreviates.
+/// Expands a composite conversion of `strftime` and `strptime`.
 pub(super) fn expansion(conversion: char) -> Option<&'static str> {
     Some(match conversion {
         'c' => "%a %b %e %H:%M:%S %Y",
@@ -42,7 +42,7 @@ pub(super) struct Time {
     pub(super) hour: i64,
     pub(super) minute: i64,
     pub(super) second: i64,
-    /// Of a second. Only `gmtime` and `strptime` show it.
+    /// The fraction of a second. Only `gmtime` and `strptime` show it.
     pub(super) fraction: f64,
     /// Seconds east of UTC. jq's `strptime` reads and then ignores it.
     pub(super) offset: i64,

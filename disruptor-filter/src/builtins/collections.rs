@@ -50,7 +50,7 @@ pub(super) const TABLE: Table = &[
     }),
     ("_min_by", 1, |input, keys| extreme(&input, &keys[0], false)),
     ("_max_by", 1, |input, keys| extreme(&input, &keys[0], true)),
-    // `.[0]`, but no step of a path.
+    // Like `.[0]`, but it doesn't extend a path.
     ("_only", 0, |input, _| index(&input, &Value::Double(0.0))),
     ("setpath", 2, |mut input, arguments| {
         paths::set(&mut input, paths::as_path(&arguments[0])?, arguments[1].clone())?;
@@ -191,7 +191,7 @@ fn sortable<'v, 'a>(input: &'v Value<'a>) -> Result<&'v [Value<'a>], String> {
     input.as_array().ok_or_else(|| format!("{} cannot be sorted, as it is not an array", described(input)))
 }
 
-/// Items, and as many keys.
+/// The items, and one key for each.
 type Keyed<'v, 'a> = (&'v [Value<'a>], &'v [Value<'a>]);
 
 fn pair<'v, 'a>(input: &'v Value<'a>, keys: &'v Value<'a>) -> Option<Keyed<'v, 'a>> {
@@ -221,7 +221,7 @@ fn extreme<'a>(input: &Value<'a>, keys: &Value<'a>, is_max: bool) -> Outcome<'a>
     Ok((0..items.len()).reduce(better).map(|at| items[at].clone()).into())
 }
 
-/// Appends `[path, leaf]` for each leaf, and `[path]` behind the last child of each container.
+/// Appends `[path, leaf]` for each leaf, and `[path]` after the last child of each container.
 fn stream<'a>(value: &Value<'a>, path: &mut Vec<Value<'a>>, events: &mut Vec<Value<'a>>) {
     if value.entry(0).is_none() {
         return events.push(vec![path.clone().into(), value.clone()].into());

@@ -25,7 +25,7 @@ pub(crate) enum Builtin {
     Empty,
     Native(Native),
     Control(Control),
-    /// The text of a definition, from behind `def`.
+    /// The text of a definition, after `def`.
     Defined(&'static str),
 }
 

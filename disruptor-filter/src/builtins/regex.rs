@@ -30,7 +30,8 @@ pub(super) const TABLE: Table = &[
     }),
 ];
 
-/// The compiled patterns that a thread keeps. Patterns can come from events, so there may be any number.
+/// The size of each thread's cache of compiled patterns. Patterns can come from events, so there may be any
+/// number.
 const MAX_CACHED_PATTERNS: usize = 128;
 
 /// Oniguruma's parser recurses, and a longer pattern may nest too deeply for the caller's stack.
@@ -40,7 +41,7 @@ struct Compiled {
     pattern: String,
     options: RegexOptions,
     regex: Regex,
-    /// Of each group; the whole match is group 0.
+    /// The name of each group; the whole match is group 0.
     names: Vec<Option<Rc<String>>>,
 }
 
@@ -54,7 +55,7 @@ fn compile(pattern: &str, options: RegexOptions) -> Result<Rc<Compiled>, String>
             return Ok(Rc::clone(known));
         }
         let new = |pattern: &str| Regex::with_options(pattern, options, Syntax::perl_ng());
-        // An extension: Python's spelling of named groups, which jq refuses.
+        // An extension: Python's syntax for named groups, which jq rejects.
         let build = || new(pattern).or_else(|error| new(&pattern.replace("(?P<", "(?<")).map_err(|_| error));
         let regex = if pattern.len() <= SHORT_PATTERN_BYTES { build() } else { on_large_stack(build) };
         let regex = regex.map_err(|error| failure(&error))?;
@@ -97,7 +98,7 @@ fn options(flags: &str) -> Result<RegexOptions, String> {
 
 struct Match {
     whole: Range<usize>,
-    /// `None` for a group that took no part.
+    /// `None` for a group that didn't participate in the match.
     groups: Vec<Option<Range<usize>>>,
 }
 
@@ -200,7 +201,7 @@ impl<'v, 'a> Search<'v, 'a> {
         self.matches.iter().map(strings).collect()
     }
 
-    /// The text before, between and behind the matches.
+    /// The text before, between and after the matches.
     fn gaps(&self) -> Value<'a> {
         let starts = [0].into_iter().chain(self.matches.iter().map(|found| found.whole.end));
         let ends = self.matches.iter().map(|found| found.whole.start).chain([self.text.len()]);

@@ -1,8 +1,8 @@
-//! Writes a time as the GNU C library does in the C locale.
+//! Formats a time as glibc does in the C locale.
 
 use super::calendar::{MONTHS, Time, WEEKDAYS, expansion};
 
-/// Wider fields are cut to this, since a format can come from an event.
+/// The maximum field width, because a format can come from an event.
 const MAX_WIDTH: usize = 1_024;
 
 enum Field {

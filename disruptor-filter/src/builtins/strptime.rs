@@ -1,4 +1,4 @@
-//! Reads a time as the GNU C library does in the C locale.
+//! Parses a time as glibc does in the C locale.
 
 use std::ops::RangeInclusive;
 
@@ -12,7 +12,7 @@ pub(super) fn is_space(letter: char) -> bool {
     matches!(letter, ' ' | '\t'..='\r')
 }
 
-/// Returns the time, and the text behind it.
+/// Returns the time, and the text after it.
 pub(super) fn parse<'t>(text: &'t str, pattern: &str) -> Option<(Time, &'t str)> {
     let time = Time { year: 1900, weekday: UNKNOWN_WEEKDAY, yearday: UNKNOWN_YEARDAY, ..Time::default() };
     let mut reader = Reader { rest: text, time, ..Reader::default() };
@@ -176,7 +176,7 @@ impl Reader<'_> {
     }
 }
 
-/// Reads `Z`, `+hh`, `+hhmm` or `+hh:mm`, and returns the seconds east of UTC, and the text behind it.
+/// Reads `Z`, `+hh`, `+hhmm` or `+hh:mm`, and returns the seconds east of UTC, and the text after it.
 fn offset(text: &str) -> Option<(i64, &str)> {
     fn two_digits(text: &str) -> Option<(i64, &str)> {
         let (digits, rest) =

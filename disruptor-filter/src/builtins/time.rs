@@ -46,7 +46,7 @@ fn at(seconds: f64) -> Result<Time, String> {
     Ok(time.ok_or("error converting number of seconds since epoch to datetime")?)
 }
 
-/// C reports failure as -1, and so jq can't tell the last seconds of 1969 from it.
+/// C reports failure as -1, so jq can't distinguish the last seconds of 1969 from a failure.
 fn seconds<'a>(time: &Time) -> Outcome<'a> {
     match time.seconds() {
         -2 => Err("mktime not supported on this platform".to_owned()),

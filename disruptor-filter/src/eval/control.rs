@@ -1,5 +1,5 @@
-//! The builtins that loop, stop early, or work with paths. Each round of a loop takes a step of the budget,
-//! and no room on the stack.
+//! The builtins that loop, stop early, or work with paths. Each iteration costs one step of the budget, and
+//! no stack space.
 
 use super::bind::Scope;
 use super::trail::Trail;
@@ -13,7 +13,8 @@ use crate::value::Value;
 enum Task<'a, T> {
     Visit(Value<'a>, T),
     Yield(Value<'a>, T),
-    /// An error counts only when the results before it are out: the receiver may not want more.
+    /// An error is raised only after the preceding results have been yielded: the receiver may stop before
+    /// it.
     Fail(Stop<'a>),
 }
 

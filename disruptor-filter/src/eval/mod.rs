@@ -24,7 +24,7 @@ use crate::value::{Map, Value};
 pub(crate) enum Stop<'a> {
     /// What `try` catches. As in jq, `break` is one of these.
     Error(Value<'a>),
-    /// Whoever receives the results has enough.
+    /// The receiver wants no more results.
     Enough,
     Exceeded(Exceeded),
 }
@@ -147,7 +147,7 @@ impl<'a> Machine<'_, 'a> {
                 })
             }
             &Node::Try { body, handler } => {
-                // What fails behind the `try` comes back through it, and must not be caught.
+                // Errors from downstream of the `try` propagate back through it, and must not be caught.
                 let mut is_downstream = false;
                 let flow = self.eval(body, scope, input, trail.clone(), &mut |value, trail| {
                     let flow = out(value, trail);
@@ -234,7 +234,7 @@ impl<'a> Machine<'_, 'a> {
         Ok(result.expect("the node has one result"))
     }
 
-    /// Does the same without a trail, and consumes the input.
+    /// Returns a node's only result without tracking a trail, and consumes the input.
     fn value(&self, id: Id, scope: Scope<'_, 'a>, input: Value<'a>) -> Flow<'a, Value<'a>> {
         // Null has nothing to change in place. It is the input on the fast path.
         if input.is_null() {
@@ -243,7 +243,7 @@ impl<'a> Machine<'_, 'a> {
         Ok(self.single(id, scope, input, ())?.0)
     }
 
-    /// Does the same with a borrowed input. The commonest nodes need no callback here.
+    /// Returns a node's only result for a borrowed input. The most common nodes need no callback here.
     fn value_of(&self, id: Id, scope: Scope<'_, 'a>, input: &Value<'a>) -> Flow<'a, Value<'a>> {
         let inner = |id| {
             self.budget.enter()?;

@@ -11,7 +11,7 @@ pub(super) trait Trail<'a>: Clone {
     /// Goes from `parent` to `child`.
     fn follow(self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self;
 
-    /// Leaves what follows without a path, even if it is the same value.
+    /// Drops the path, so that later steps have none, even for the same value.
     fn lose(self) -> Self;
 }
 
@@ -31,7 +31,7 @@ impl<'a> Trail<'a> for () {
 #[derive(Clone)]
 pub(super) struct Tracked<'a> {
     path: Vec<Value<'a>>,
-    /// What the input has at `path`. As in jq, a value has that path if it is this very one.
+    /// The input's value at `path`. As in jq, a value has that path only if it is identical to this one.
     found: Value<'a>,
 }
 

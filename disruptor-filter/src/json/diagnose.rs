@@ -28,7 +28,7 @@ enum Open {
     Object {
         is_empty: bool,
     },
-    /// An object, behind the colon of a member.
+    /// An object, after the colon of a member.
     Member,
 }
 
@@ -39,7 +39,7 @@ struct Checker {
     pending: Option<bool>,
     /// Complete values at the top level.
     values: usize,
-    /// Bytes that were looked at; the end of the text counts as one.
+    /// The number of bytes examined; the end of the text counts as one.
     read: usize,
 }
 
@@ -55,7 +55,7 @@ impl Checker {
                 check_word(&text[at..at + word])?;
                 self.value(false)?;
                 at += word;
-                // jq hands over a word at the top level only after the punctuation behind it.
+                // jq emits a top-level word only after reading the punctuation that follows it.
                 if self.open.is_empty() && bytes.get(at).is_some_and(|byte| b",:]}".contains(byte)) {
                     self.values -= 1;
                 }

@@ -6,7 +6,7 @@ use crate::limits::{MAX_JSON_DEPTH, deeper};
 use crate::number;
 use crate::value::{Map, Str, Value};
 
-/// Reads one value. [`diagnose`](super::diagnose) tells why there is none.
+/// Reads one value. If that fails, [`diagnose`](super::diagnose) explains why.
 pub(crate) fn read(text: &str) -> Option<Value<'_>> {
     let mut reader = Reader::new(text);
     let value = reader.value(MAX_JSON_DEPTH)?;
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
     }
 
     fn object(&mut self, levels: usize) -> Option<Value<'a>> {
-        // Room for a small object saves growing twice.
+        // Preallocating for a small object avoids two reallocations.
         let capacity = if self.peek()? == b'}' { 0 } else { 7 };
         let mut members = Map::with_capacity_and_hasher(capacity, Default::default());
         self.list(b'}', |reader| {
@@ -162,7 +162,7 @@ impl<'a> Reader<'a> {
         (&self.text[start..self.at], digits > 0 && others == 0)
     }
 
-    /// Reads from behind the opening quote.
+    /// Parses what follows the opening quote.
     #[inline(always)]
     fn string(&mut self) -> Option<Cow<'a, str>> {
         let plain = self.plain();

@@ -23,7 +23,7 @@ pub(super) enum Name<'t> {
 #[derive(Default)]
 struct Draft<'t> {
     steps: Vec<Step>,
-    /// Each with its part.
+    /// Each variable with the part that it binds.
     variables: Vec<(&'t str, usize)>,
 }
 
@@ -43,7 +43,7 @@ impl<'t> Parser<'t> {
         result
     }
 
-    /// Notes an error, and returns a stand-in.
+    /// Records an error, and returns a placeholder.
     fn refuse(&mut self, message: String, help: String, offset: usize) -> Id {
         self.errors.push(CompileError { message, help: Some(help), offset });
         self.add(Node::Identity)
@@ -70,7 +70,7 @@ impl<'t> Parser<'t> {
         self.refuse(format!("there is no variable `{name}`"), help, offset)
     }
 
-    /// Reads from behind `as`.
+    /// Parses what follows `as`.
     pub(super) fn binding(&mut self, source: Id, has_commas: bool) -> Parsed<Id> {
         let (patterns, names) = self.patterns()?;
         self.text.expect("|")?;
@@ -78,7 +78,7 @@ impl<'t> Parser<'t> {
         Ok(self.add(Node::Bind { source, patterns, body }))
     }
 
-    /// Reads from behind `reduce` or `foreach`.
+    /// Parses what follows `reduce` or `foreach`.
     pub(super) fn fold(&mut self, is_foreach: bool) -> Parsed<Id> {
         let source = self.expression(0)?;
         self.text.expect("as")?;
@@ -114,7 +114,8 @@ impl<'t> Parser<'t> {
         let has_alternatives = drafts.len() > 1;
         let finish = |Draft { steps, variables }| {
             let part = |name: &&str| {
-                // Of two parts with one name, jq keeps the one that it takes first, but with `?//` the last.
+                // If two parts bind the same name, jq keeps the first that it evaluates, but with `?//` the
+                // last.
                 let is_named = |part: &usize| variables.contains(&(*name, *part));
                 let mut parts = [0].into_iter().chain(steps.iter().map(|step| step.to));
                 if has_alternatives { parts.rfind(is_named) } else { parts.find(is_named) }
@@ -187,7 +188,7 @@ impl<'t> Parser<'t> {
         Ok(self.add(Node::Pipe(token, raise)))
     }
 
-    /// Reads from behind `def`: a function, and the filter that sees it.
+    /// Parses what follows `def`: a function, and the filter that sees it.
     pub(super) fn definition(&mut self) -> Parsed<Id> {
         let function = self.function()?;
         self.scoped(&[function], Self::pipe)
@@ -232,7 +233,7 @@ impl<'t> Parser<'t> {
         Ok(items)
     }
 
-    /// Reads from behind the name of a function.
+    /// Parses what follows the name of a function.
     pub(super) fn call(&mut self, name: &'t str, offset: usize) -> Parsed<Id> {
         let arguments = self.list(Self::pipe)?;
         let found = self.find(|it| match *it {
@@ -268,7 +269,7 @@ impl<'t> Parser<'t> {
         self.add(node)
     }
 
-    /// Compiles a definition of the prelude at its first use, out of sight of the filter's own names.
+    /// Compiles a definition of the prelude at its first use, in a scope without the filter's own names.
     fn prelude_function(&mut self, name: &'t str, arity: usize, source: &'static str) -> usize {
         if let Some(known) = self.builtins.iter().find(|known| (known.0, known.1) == (name, arity)) {
             return known.2;

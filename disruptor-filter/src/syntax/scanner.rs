@@ -29,7 +29,7 @@ pub(super) type Parsed<T> = Result<T, CompileError>;
 const SYMBOLS: [&str; 14] =
     ["//=", "//", "|=", "+=", "-=", "*=", "/=", "%=", "==", "!=", "<=", ">=", "..", "::"];
 
-/// A position in the text. Between tokens it is always behind spaces and comments.
+/// A position in the text. Between tokens it is always after spaces and comments.
 pub(super) struct Scanner<'t> {
     text: &'t str,
     pub(super) at: usize,
@@ -50,7 +50,7 @@ impl<'t> Scanner<'t> {
         1 + self.text[..self.at].matches('\n').count()
     }
 
-    /// Moves over some bytes, and the spaces and comments behind them.
+    /// Moves over some bytes, and the spaces and comments after them.
     pub(super) fn skip(&mut self, bytes: usize) {
         self.at += bytes;
         loop {

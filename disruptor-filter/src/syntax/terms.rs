@@ -1,4 +1,4 @@
-//! Terms: literals, strings, arrays, objects, `if` and `try`, with the indices behind them.
+//! Terms: literals, strings, arrays, objects, `if` and `try`, with the indices after them.
 
 use super::Parser;
 use super::scanner::{Parsed, is_field, is_format, is_name, is_number, is_variable};
@@ -41,7 +41,7 @@ impl Parser<'_> {
         self.constant(Constant::String(text.to_owned()))
     }
 
-    /// A `?` right behind an index covers only that index.
+    /// A `?` right after an index covers only that index.
     fn index(&mut self, target: Id, key: Id) -> Id {
         let is_optional = self.text.eat("?");
         self.add(Node::Index { target, key, is_optional })
@@ -124,7 +124,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Reads from behind the opening parenthesis.
+    /// Parses what follows the opening parenthesis.
     pub(super) fn parenthesized(&mut self) -> Parsed<Id> {
         let inner = self.pipe()?;
         self.text.expect(")").map(|()| inner)

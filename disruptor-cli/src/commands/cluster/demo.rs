@@ -17,14 +17,14 @@ use crate::failure::{Code, Failure};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// The time in which the cluster works.
+/// How long the cluster may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time for which a process that has ended stays away.
+/// The delay before a process that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// How often the processes are looked at.
-const POLL: Duration = Duration::from_millis(100);
+/// How often the processes are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Start three servers and three nats-servers on this machine, to try a cluster
 #[derive(Debug, Args)]
@@ -33,16 +33,16 @@ const POLL: Duration = Duration::from_millis(100);
   disruptor cluster demo --nats-server ~/bin/nats-server --port 9001
 
 The cluster has a `quorum` pipeline `orders`. Kill any of its processes to see a failover: it restarts \
-after 10 s. Ctrl-C ends all of them, and the data stays for the next run.")]
+after 10 s. Ctrl-C stops all of them, and the data is kept for the next run.")]
 pub(crate) struct Demo {
-    /// The program nats-server
+    /// The nats-server binary
     #[arg(long, value_name = "PATH", env = "NATS_SERVER", hide_env_values = true)]
     #[arg(default_value = "nats-server")]
     nats_server: PathBuf,
     /// The directory for data, configurations and logs
     #[arg(long, value_name = "DIR", default_value = "trial")]
     data: PathBuf,
-    /// The port of the first server; the others get the next two. 0 takes free ones
+    /// The port of the first server; the others get the next two. 0 picks free ports
     #[arg(long, default_value_t = 8080, value_parser = clap::value_parser!(u16).range(..=65533))]
     port: u16,
 }
@@ -60,26 +60,26 @@ impl Demo {
         let group = Group::new()
             .map_err(|error| Failure::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
         processes.iter_mut().try_for_each(|process| process.start(&group))?;
-        wait_until_it_works(&mut processes)?;
+        wait_until_ready(&mut processes)?;
         for process in &processes {
             println!("{:<7} {:<23} process {}", process.name, process.url, process.id());
         }
         let first = &processes[NODES.len()].url;
         anstream::eprintln!(
-            "the cluster works, with its data and logs in {}; Ctrl-C ends it. Try:\n  \
+            "the cluster is up, with its data and logs in {}; Ctrl-C stops it. Try:\n  \
              disruptor --url {first} event publish orders '{{\"quantity\": 5}}'\n  \
              disruptor --url {first} cluster members",
             self.data.display()
         );
         loop {
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
             processes.iter_mut().try_for_each(|process| process.restart_if_due(&group))?;
         }
     }
 
     /// Returns the ports of each node: for HTTP, gossip, NATS, and NATS's routes.
     fn ports(&self) -> Result<Vec<[u16; 4]>, Failure> {
-        // All stay taken until the last one is chosen, so that none comes twice.
+        // All ports stay bound until the last one is chosen, so that none is picked twice.
         let mut taken = Vec::new();
         let mut take = |port: u16| {
             let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
@@ -110,7 +110,7 @@ impl Demo {
     /// Writes the configurations, and returns the nats-servers followed by the servers.
     fn configure(&self, ports: &[[u16; 4]]) -> io::Result<Vec<Process>> {
         let (mut nats, mut servers) = (Vec::new(), Vec::new());
-        // A path with a directory must still lead there from the processes' working directory.
+        // A relative path must still resolve from the processes' working directory.
         let is_path = self.nats_server.components().count() > 1;
         let program =
             if is_path { std::path::absolute(&self.nats_server)? } else { self.nats_server.clone() };
@@ -154,7 +154,7 @@ impl Demo {
 }
 
 /// Waits until every server has the pipeline `orders`.
-fn wait_until_it_works(processes: &mut [Process]) -> Result<(), Failure> {
+fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
     let (deadline, orders) =
         (Instant::now() + START_TIMEOUT, Definition::new("orders").consistency("quorum"));
     for index in NODES.len()..processes.len() {
@@ -168,13 +168,13 @@ fn wait_until_it_works(processes: &mut [Process]) -> Result<(), Failure> {
             if Instant::now() >= deadline {
                 return Err(error.into());
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())
 }
 
-/// A process group that ends with this program. Its leader is a shell that waits for the end of a pipe,
+/// A process group that exits with this program. Its leader is a shell that waits for a pipe to close,
 /// because no handler of this program could act on SIGKILL.
 struct Group(Child);
 
@@ -243,10 +243,10 @@ impl Process {
     fn restart_if_due(&mut self, group: &Group) -> Result<(), Failure> {
         if self.ended.is_some_and(|time| time.elapsed() >= RESTART_DELAY) {
             self.start(group)?;
-            anstream::eprintln!("`{}` runs again, as process {}", self.name, self.id());
+            anstream::eprintln!("`{}` has restarted as process {}", self.name, self.id());
         } else if self.ended.is_none() && self.has_ended() {
             self.ended = Some(Instant::now());
-            anstream::eprintln!("`{}` has ended, and restarts in {RESTART_DELAY:?}", self.name);
+            anstream::eprintln!("`{}` has exited, and restarts in {RESTART_DELAY:?}", self.name);
         }
         Ok(())
     }

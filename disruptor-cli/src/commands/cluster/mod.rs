@@ -39,7 +39,7 @@ The current leader finishes what it has accepted, so nothing is lost.")]
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.1:8080 cluster replicate orders
 
-Call the server that has the pipeline. `pipeline apply` does the same with `consistency` in a file.")]
+Run this against the server that has the pipeline. Or set `consistency` in a file, and apply that.")]
     Replicate {
         /// The name of the pipeline
         pipeline: String,
@@ -51,7 +51,7 @@ Call the server that has the pipeline. `pipeline apply` does the same with `cons
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster resolve orders
 
-Use it only when an alert asks for it: events that only other servers have leave the pipeline.")]
+Use it only when an alert asks for it: events that exist only on other servers are removed.")]
     Resolve {
         /// The name of the pipeline
         pipeline: String,

@@ -11,13 +11,13 @@ use crate::failure::{Code, Failure};
 use crate::output::duration;
 
 /// How long the disk is measured.
-const TIME: Duration = Duration::from_millis(700);
+const MEASURING_TIME: Duration = Duration::from_millis(700);
 
 /// The in-memory file systems, from linux/magic.h.
 const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Checks the disk that holds a directory. If the directory doesn't exist yet, uses its parent.
-pub(super) fn look(data: &Path) -> Result<[Finding; 2], Failure> {
+pub(super) fn inspect(data: &Path) -> Result<[Finding; 2], Failure> {
     let directory = data.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     let failed = |error: &dyn std::fmt::Display| {
         let text = format!("cannot write to {}: {error}", directory.display());
@@ -25,7 +25,7 @@ pub(super) fn look(data: &Path) -> Result<[Finding; 2], Failure> {
     };
     let system = statfs(directory).map_err(|error| failed(&error))?;
     let free = system.f_bavail.saturating_mul(u64::try_from(system.f_bsize).unwrap_or(0));
-    let advice = "a journal that can't be written takes no events: make room, or choose a `retention`";
+    let advice = "a journal that can't be written accepts no events: free up space, or set a `retention`";
     let space = Finding::new("free space", format!("{:.1} GiB", free as f64 / f64::from(1 << 30)))
         .advise(free < 1 << 30, advice);
     if IN_MEMORY.contains(&u64::try_from(system.f_type).unwrap_or(0)) {
@@ -34,7 +34,7 @@ pub(super) fn look(data: &Path) -> Result<[Finding; 2], Failure> {
     }
     let (middle, worst) = measure(directory).map_err(|error| failed(&error))?;
     let found = format!("{} for a sync, 1 in 100 {}", duration(middle), duration(worst));
-    let advice = "a publisher waits this long for the answer: choose a disk with a write cache that survives a \
+    let advice = "a publisher waits this long for each ack: choose a disk with a write cache that survives a \
                   power cut, and publish many events in a request";
     Ok([space, Finding::new("disk", found).advise(middle > 0.002, advice)])
 }
@@ -46,7 +46,7 @@ fn measure(directory: &Path) -> std::io::Result<(f64, f64)> {
     file.write_all(&[1; 1 << 20])?;
     file.sync_all()?;
     let (begun, mut times) = (Instant::now(), vec![]);
-    while begun.elapsed() < TIME || times.is_empty() {
+    while begun.elapsed() < MEASURING_TIME || times.is_empty() {
         let write = Instant::now();
         file.seek(SeekFrom::Start(times.len() as u64 % 256 * 4096))?;
         file.write_all(&[2; 4096])?;

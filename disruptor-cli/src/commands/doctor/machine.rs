@@ -11,19 +11,19 @@ use super::Finding;
 use crate::output::duration;
 
 /// The server's default connection limit, plus some files.
-const FILES: u64 = 10_500;
+const MIN_OPEN_FILES: u64 = 10_500;
 
 /// Checks the machine. `root` is `/` except in tests.
-pub(super) fn look(root: &Path) -> Vec<Finding> {
+pub(super) fn inspect(root: &Path) -> Vec<Finding> {
     let read = |path: &str| fs::read_to_string(root.join(path)).ok().map(|text| text.trim().to_owned());
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut findings = vec![Finding::new("cores", cores.to_string()).advise(
         cores < 4,
-        "choose waits that give their core away (`blocking`): a spinning stage needs one of its own",
+        "use a wait strategy that sleeps (`blocking`): a spinning stage needs a dedicated core",
     )];
     let load = read("proc/loadavg").and_then(|load| load.split(' ').next()?.parse::<f64>().ok());
     findings.extend(load.map(|load| {
-        let advice = "other work takes the cores; `top` shows which";
+        let advice = "other processes are using the cores; `top` shows which";
         Finding::new("load", format!("{load:.1}")).advise(load > cores as f64, advice)
     }));
     let isolated = read("sys/devices/system/cpu/isolated").filter(|list| !list.is_empty());
@@ -38,14 +38,15 @@ pub(super) fn look(root: &Path) -> Vec<Finding> {
     findings.extend(quota.and_then(|quota| {
         let (time, period) = quota.split_once(' ')?;
         let share = time.parse::<f64>().ok()? / period.parse::<f64>().ok()?;
-        let advice = "threads stop for the rest of each period once this is used up: raise the limit";
+        let advice =
+            "threads are throttled for the rest of each period once this quota is used up: raise the limit";
         Some(Finding::new("processor limit", format!("{share:.1} cores")).advise(true, advice))
     }));
     let clock = read("sys/devices/system/clocksource/clocksource0/current_clocksource");
     findings.extend(clock.map(|clock| {
         let is_slow = !["tsc", "kvm-clock", "arch_sys_counter"].contains(&clock.as_str());
         let advice =
-            "reading this clock takes a system call: boot with `clocksource=tsc` if the processor allows it";
+            "reading this clock takes a system call: boot with `clocksource=tsc` if the CPU supports it";
         Finding::new("clock", clock).advise(is_slow, advice)
     }));
     let pages = read("sys/kernel/mm/transparent_hugepage/enabled");
@@ -57,7 +58,7 @@ pub(super) fn look(root: &Path) -> Vec<Finding> {
         Some(Finding::new("huge pages", chosen).advise(is_off, advice))
     }));
     let swap = read("proc/swaps").map_or(0, |swaps| swaps.lines().count().saturating_sub(1));
-    let advice = "parts of a ring may be written to the disk: `swapoff --all`, or `vm.swappiness=1`";
+    let advice = "parts of a ring may be swapped out: `swapoff --all`, or `vm.swappiness=1`";
     findings.push(Finding::new("swap", if swap > 0 { "on" } else { "off" }).advise(swap > 0, advice));
     findings.extend(limits());
     findings.push(wake_up());
@@ -67,9 +68,10 @@ pub(super) fn look(root: &Path) -> Vec<Finding> {
 fn limits() -> [Finding; 2] {
     let files = getrlimit(Resource::Nofile).current;
     let found = files.map_or_else(|| "no limit".to_owned(), |files| files.to_string());
-    let advice = "a server that takes 10,000 connections needs more: `ulimit -n 65536`, or `LimitNOFILE=65536` in \
+    let advice = "a server with 10,000 connections needs more: `ulimit -n 65536`, or `LimitNOFILE=65536` in \
                   the systemd unit";
-    let files = Finding::new("open files", found).advise(files.is_some_and(|files| files < FILES), advice);
+    let files =
+        Finding::new("open files", found).advise(files.is_some_and(|files| files < MIN_OPEN_FILES), advice);
     let priority = getrlimit(Resource::Rtprio).current.unwrap_or(99);
     let is_refused = priority == 0 && !rustix::process::geteuid().is_root();
     let advice =
@@ -88,7 +90,7 @@ fn wake_up() -> Finding {
     }
     late.sort();
     let (middle, worst) = (late[250].as_secs_f64(), late[495].as_secs_f64());
-    let advice = "sleeping stages wake up late: choose a wait that spins, and a core that nothing else uses";
+    let advice = "sleeping stages wake up late: use a wait strategy that spins, on a dedicated core";
     Finding::new("wake-up", format!("{}, 1 in 100 {}", duration(middle), duration(worst)))
         .advise(worst > 0.001, advice)
 }
@@ -106,7 +108,7 @@ mod tests {
             fs::write(path, text).expect("written");
         };
         let found = |part: &str| {
-            let all = look(root.path());
+            let all = inspect(root.path());
             let found = all.into_iter().find(|finding| finding.part == part).expect(part);
             (found.found, found.advice.is_some())
         };

@@ -45,19 +45,19 @@ impl Finding {
 
 impl Doctor {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        let findings = look(&self.data)?;
+        let findings = inspect(&self.data)?;
         show(shared.output, &report(&findings), &["part", "found", "advice"])?;
         if findings.iter().all(|finding| finding.advice.is_none()) {
-            anstream::eprintln!("nothing here costs latency");
+            anstream::eprintln!("no sources of latency found");
         }
         Ok(())
     }
 }
 
 /// Checks the machine, and the disk that holds this directory.
-pub(crate) fn look(data: &Path) -> Result<Vec<Finding>, Failure> {
-    let mut findings = machine::look(Path::new("/"));
-    findings.extend(disk::look(data)?);
+pub(crate) fn inspect(data: &Path) -> Result<Vec<Finding>, Failure> {
+    let mut findings = machine::inspect(Path::new("/"));
+    findings.extend(disk::inspect(data)?);
     Ok(findings)
 }
 

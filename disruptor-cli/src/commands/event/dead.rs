@@ -97,7 +97,7 @@ impl Dead {
             return Ok(());
         }
         if rows.is_empty() {
-            anstream::eprintln!("no stage has given up on an event");
+            anstream::eprintln!("there are no dead letters");
         }
         show(format, &rows.into(), &["number", "stage", "sequence", "reason", "data", "sent", "dismissed"])
     }
@@ -117,7 +117,7 @@ impl Resend {
         let data = self.data.map(|data| serde_json::from_str::<Box<RawValue>>(&data));
         let data = data.transpose().map_err(|error| {
             Failure::usage(format!("the data isn't JSON: {error}"))
-                .help("put it into single quotes: '{\"quantity\": 5}'")
+                .help("wrap it in single quotes: '{\"quantity\": 5}'")
         })?;
         let mut sent = vec![];
         for number in numbers {

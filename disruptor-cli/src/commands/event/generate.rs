@@ -11,10 +11,10 @@ use crate::failure::Failure;
 use crate::output::{Format, show};
 
 /// The time between two requests.
-const STEP: Duration = Duration::from_millis(100);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of events per request.
-const MOST: u64 = 10_000;
+const MAX_REQUEST_EVENTS: u64 = 10_000;
 
 /// Publish sample events at a steady rate
 #[derive(Debug, Args)]
@@ -40,9 +40,9 @@ impl Generate {
         while sent < count {
             // The first event is due at once.
             let due = (begun.elapsed().as_secs_f64() * f64::from(self.rate)) as u64 + 1;
-            let end = due.min(count).min(sent + MOST);
+            let end = due.min(count).min(sent + MAX_REQUEST_EVENTS);
             if end == sent {
-                thread::sleep(STEP.min(Duration::from_secs_f64(1.0 / f64::from(self.rate))));
+                thread::sleep(REQUEST_INTERVAL.min(Duration::from_secs_f64(1.0 / f64::from(self.rate))));
                 continue;
             }
             let lines: String = (sent..end)
@@ -54,7 +54,7 @@ impl Generate {
                 .collect();
             let published = pipeline.message().publish_lines(lines.as_bytes())?;
             (sent, last) = (end, Value::from(published.sequence));
-            thread::sleep(STEP);
+            thread::sleep(REQUEST_INTERVAL);
         }
         show(format, &json!({"sequence": last, "events": sent}), &["sequence", "events"])
     }

@@ -21,16 +21,16 @@ const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"
 const MAX_REQUEST_EVENTS: usize = 10_000;
 
 /// The time for which a server may be away while events are published.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Publish events
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event publish orders '{\"quantity\": 5}'
-  disruptor event publish orders --file day.ndjson      a line for each event, or an array
+  disruptor event publish orders --file day.ndjson      NDJSON, a JSON array or CSV
   tail -F gateway.log | disruptor event publish orders -
 
-It ends when all events are on the server's disk, and prints the sequence of the last one.")]
+The command exits once all events are on the server's disk, and prints the sequence of the last one.")]
 pub(crate) struct Publish {
     /// The pipeline's name
     pipeline: String,
@@ -59,10 +59,10 @@ pub(crate) struct Publish {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event batch orders day.ndjson
-  disruptor event batch orders day.csv                  an event for each row, with the header's names
+  disruptor event batch orders day.csv                  one event per row
   disruptor event batch orders day.csv --id day-41      safe to repeat after any failure
 
-Line ends, byte order marks, UTF-16, gzip, zstd and the separator of a table are recognized.")]
+Line endings, byte order marks, UTF-16, gzip, zstd and the CSV separator are detected automatically.")]
 pub(crate) struct Batch {
     /// The pipeline's name
     pipeline: String,
@@ -131,12 +131,12 @@ impl Publish {
         }
         if self.data.is_empty() || self.data == ["-"] {
             if io::stdin().is_terminal() {
-                anstream::eprintln!("type a line of JSON for each event; Ctrl-D ends");
+                anstream::eprintln!("type a line of JSON for each event; Ctrl-D finishes");
             }
             return self.publish_input(shared, io::stdin());
         }
         let impatient = client::connect(shared)?.pipeline(&self.pipeline);
-        let patient = client::connect_patiently(shared, PATIENCE)?.pipeline(&self.pipeline);
+        let patient = client::connect_with_retries(shared, RETRY_TIMEOUT)?.pipeline(&self.pipeline);
         let limit = Duration::try_from_secs_f64(self.timeout);
         let limit = limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
@@ -174,7 +174,7 @@ impl Publish {
 
     /// Publishes the events of a file or of the standard input.
     fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result<(), Failure> {
-        let pipeline = client::pipeline_patiently(shared, &self.pipeline, PATIENCE)?;
+        let pipeline = client::pipeline_patiently(shared, &self.pipeline, RETRY_TIMEOUT)?;
         if self.whole {
             let mut whole = Vec::new();
             input.read_to_end(&mut whole).map_err(unreadable)?;

@@ -16,9 +16,9 @@ use crate::output::{Format, plain, write_item};
 /// Print the events of a pipeline
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  disruptor event read orders                          all events that there are
-  disruptor event read orders --from -10 --follow      the last ten, and new ones as they come
-  disruptor event read orders --data | jq .quantity    only what was published")]
+  disruptor event read orders                          all retained events
+  disruptor event read orders --from -10 --follow      the last ten, and new ones as they arrive
+  disruptor event read orders --data | jq .quantity    only the data")]
 pub(crate) struct Read {
     /// The pipeline's name
     pipeline: String,
@@ -73,8 +73,8 @@ struct Event<'a> {
 
 impl Read {
     pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
-        let patience = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
-        let mut read = client::pipeline_patiently(shared, &self.pipeline, patience)?.read();
+        let retry_for = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
+        let mut read = client::pipeline_patiently(shared, &self.pipeline, retry_for)?.read();
         read = match self.from.as_deref() {
             None => read,
             Some("live") => read.live(),

@@ -170,7 +170,7 @@ fn decode(
 }
 
 fn invalid(error: disruptor_decode::Error) -> Failure {
-    let other_formats = "add `--format csv` for a table, or `--whole` to publish any file as one event";
+    let other_formats = "add `--format csv` for CSV, or `--whole` to publish any file as one event";
     let help = if error.kind == ErrorKind::NotJson { Some(other_formats.to_owned()) } else { error.help };
     help.into_iter().fold(Failure::usage(error.text), Failure::help)
 }

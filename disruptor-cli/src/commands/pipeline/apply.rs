@@ -141,7 +141,7 @@ impl Diff {
         let is_same = rows.is_empty();
         show(format, &rows.into(), &["pipeline", "setting", "server", "file"])?;
         if is_same {
-            anstream::eprintln!("the server has everything as the file describes it");
+            anstream::eprintln!("the server matches the file");
             return Ok(());
         }
         process::exit(1);
@@ -170,7 +170,7 @@ impl Apply {
                         .collect();
                     if !lost.is_empty() {
                         let question = format!(
-                            "`{name}` loses {} and its place among the events. Change it?",
+                            "`{name}` will lose the stage {} and its position. Change it?",
                             lost.join(" and ")
                         );
                         confirm(&question, self.yes)?;

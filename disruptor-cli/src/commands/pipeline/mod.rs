@@ -55,8 +55,8 @@ pub(crate) enum Pipeline {
         /// The pipeline's name
         name: String,
         /// The format of the drawing
-        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT", value_enum, default_value_t = Form::Text)]
-        form: Form,
+        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT", value_enum, default_value_t = GraphFormat::Text)]
+        drawing: GraphFormat,
     },
     /// Check that a pipeline accepts events and its stages are running
     Health {
@@ -92,7 +92,7 @@ pub(crate) enum Pipeline {
 
 /// The format of a drawing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Form {
+pub(crate) enum GraphFormat {
     /// For a terminal
     Text,
     /// A Mermaid flowchart, for Markdown
@@ -140,14 +140,14 @@ impl Pipeline {
                 }
                 Ok(())
             }
-            Self::Graph { name, form: Form::Svg } => {
+            Self::Graph { name, drawing: GraphFormat::Svg } => {
                 Ok(write!(std::io::stdout().lock(), "{}", client.pipeline(name).picture()?)?)
             }
-            Self::Graph { name, form } => {
+            Self::Graph { name, drawing } => {
                 let drawn = client.pipeline(name).topology()?;
-                let text = match form {
-                    Form::Mermaid => drawn.mermaid,
-                    Form::Dot => drawn.dot,
+                let text = match drawing {
+                    GraphFormat::Mermaid => drawn.mermaid,
+                    GraphFormat::Dot => drawn.dot,
                     _ => drawn.text,
                 };
                 Ok(writeln!(std::io::stdout().lock(), "{}", text.trim_end())?)

@@ -11,7 +11,7 @@ use clap::Args;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
-use super::figures::{Figures, Sampler};
+use super::metrics::{Metrics, Sampler};
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
@@ -29,7 +29,7 @@ const FIELDS: &[&str] =
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor top
-  disruptor top --once -o json      the figures of one second, for programs")]
+  disruptor top --once -o json      a one-second sample, for scripts")]
 pub(crate) struct Top {
     /// The time between samples, in seconds
     #[arg(long, visible_alias = "every", value_name = "SECONDS", default_value_t = 1.0)]
@@ -41,7 +41,7 @@ pub(crate) struct Top {
     limits: Limits,
 }
 
-type Look = Result<Figures, Failure>;
+type Sample = Result<Metrics, Failure>;
 
 impl Top {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
@@ -54,17 +54,17 @@ impl Top {
         sampler.add(self.limits.ask(&client)?);
         if self.once || shared.output.is_data() || !io::stdout().is_terminal() {
             thread::sleep(every);
-            let figures = sampler.add(self.limits.ask(&client)?);
-            return show(shared.output, &figures.to_json(), FIELDS);
+            let metrics = sampler.add(self.limits.ask(&client)?);
+            return show(shared.output, &metrics.to_json(), FIELDS);
         }
         // A separate thread polls the server, so that keys still work while the server doesn't respond.
-        let (sender, looks) = sync_channel::<Look>(1);
+        let (sender, samples) = sync_channel::<Sample>(1);
         thread::spawn(move || {
             loop {
                 thread::sleep(every);
-                let look =
+                let sample =
                     self.limits.ask(&client).map(|overview| sampler.add(overview)).map_err(Failure::from);
-                if sender.send(look).is_err() {
+                if sender.send(sample).is_err() {
                     return;
                 }
             }
@@ -73,17 +73,17 @@ impl Top {
         let terminal = ratatui::try_init().map_err(|error| {
             Failure::new(Code::Failed, format!("cannot use this terminal: {error}")).help("try `--once`")
         })?;
-        let result = watch(terminal, &looks, view);
+        let result = watch(terminal, &samples, view);
         ratatui::restore();
         result
     }
 }
 
 /// Shows the metrics until the user quits.
-fn watch(mut terminal: DefaultTerminal, looks: &Receiver<Look>, mut view: View) -> Result<(), Failure> {
+fn watch(mut terminal: DefaultTerminal, samples: &Receiver<Sample>, mut view: View) -> Result<(), Failure> {
     loop {
-        while let Ok(look) = looks.try_recv() {
-            view.update(look);
+        while let Ok(sample) = samples.try_recv() {
+            view.update(sample);
         }
         terminal.draw(|frame| view.draw(frame))?;
         if !event::poll(Duration::from_millis(100))? {

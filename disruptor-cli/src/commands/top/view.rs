@@ -6,8 +6,8 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line as Text, Span};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
-use super::Look;
-use crate::commands::figures::{Figures, Line, Pipeline, SERVER, Trouble};
+use super::Sample;
+use crate::commands::metrics::{Line, Metrics, Pipeline, SERVER, ShownAlert};
 use crate::output::{duration, short};
 
 /// The sort order of the pipelines. Stages stay in the order of the flow.
@@ -32,7 +32,7 @@ const ORDERS: [(Order, &str); 5] = [
 #[derive(Debug)]
 pub(super) struct View {
     url: String,
-    figures: Option<Figures>,
+    metrics: Option<Metrics>,
     error: Option<String>,
     order: usize,
     is_paused: bool,
@@ -43,7 +43,7 @@ impl View {
     pub(super) fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
-            figures: None,
+            metrics: None,
             error: None,
             order: 0,
             is_paused: false,
@@ -51,10 +51,10 @@ impl View {
         }
     }
 
-    pub(super) fn update(&mut self, look: Look) {
-        match look {
+    pub(super) fn update(&mut self, sample: Sample) {
+        match sample {
             _ if self.is_paused => {}
-            Ok(figures) => (self.figures, self.error) = (Some(figures), None),
+            Ok(metrics) => (self.metrics, self.error) = (Some(metrics), None),
             Err(failure) => self.error = Some(failure.to_string()),
         }
         self.arrange();
@@ -76,25 +76,25 @@ impl View {
     }
 
     fn arrange(&mut self) {
-        let Some(figures) = &mut self.figures else { return };
+        let Some(metrics) = &mut self.metrics else { return };
         let attention = |it: &Pipeline| {
             let problems = it.stages.iter().chain([&it.line]).filter_map(|line| line.problem.as_ref());
             std::cmp::Reverse(problems.map(|problem| problem.is_critical).max())
         };
         let most = |value: f64| std::cmp::Reverse((value * 1e6) as u64);
-        figures.pipelines.sort_by_cached_key(|it| (it.line.name == SERVER, it.line.name.clone()));
+        metrics.pipelines.sort_by_cached_key(|it| (it.line.name == SERVER, it.line.name.clone()));
         match ORDERS[self.order].0 {
-            Order::Attention => figures.pipelines.sort_by_key(attention),
+            Order::Attention => metrics.pipelines.sort_by_key(attention),
             Order::Name => {}
-            Order::Rate => figures.pipelines.sort_by_key(|it| most(it.line.rate)),
-            Order::Backlog => figures.pipelines.sort_by_key(|it| most(it.line.backlog as f64)),
-            Order::Latency => figures.pipelines.sort_by_key(|it| most(it.line.latency.unwrap_or(0.0))),
+            Order::Rate => metrics.pipelines.sort_by_key(|it| most(it.line.rate)),
+            Order::Backlog => metrics.pipelines.sort_by_key(|it| most(it.line.backlog as f64)),
+            Order::Latency => metrics.pipelines.sort_by_key(|it| most(it.line.latency.unwrap_or(0.0))),
         }
     }
 
     /// Returns all lines, each with a flag that is true for a stage.
     fn lines(&self) -> impl Iterator<Item = (&str, &Line, bool)> {
-        let pipelines = self.figures.iter().flat_map(|figures| &figures.pipelines);
+        let pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
         pipelines.flat_map(|it| {
             let name = it.line.name.as_str();
             std::iter::once((name, &it.line, false))
@@ -116,14 +116,14 @@ impl View {
         frame.render_widget(self.note().wrap(Wrap { trim: true }), note);
         let order = ORDERS[self.order].1;
         let pause = if self.is_paused { "resume" } else { "pause" };
-        let text = format!(" q end   ↑↓ select   s sort (now by {order})   p {pause}");
+        let text = format!(" q quit   ↑↓ select   s sort (now by {order})   p {pause}");
         frame.render_widget(Paragraph::new(text).style(Modifier::REVERSED), keys);
     }
 
     fn head(&self) -> Paragraph<'_> {
-        let pipelines = self.figures.iter().flat_map(|figures| &figures.pipelines);
+        let pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
         let rate = pipelines.fold(0.0, |sum, pipeline| sum + pipeline.line.rate);
-        let count = self.figures.as_ref().map_or(0, Figures::count);
+        let count = self.metrics.as_ref().map_or(0, Metrics::count);
         let text = format!("{}   {} pipelines   {} events/s", self.url, count, short(rate));
         let state = if self.is_paused { "   paused" } else { "" };
         Paragraph::new(Text::from(vec![Span::raw(text), Span::raw(state)])).style(Modifier::BOLD)
@@ -181,7 +181,7 @@ impl View {
                     None => Paragraph::new(format!("{name}: all is well")),
                 }
             }
-            None if self.figures.is_none() => Paragraph::new("counting …"),
+            None if self.metrics.is_none() => Paragraph::new("counting …"),
             None if self.lines().next().is_none() => {
                 Paragraph::new("no pipelines yet: create one with `disruptor pipeline create NAME`")
             }
@@ -190,7 +190,7 @@ impl View {
     }
 }
 
-fn color(problem: &Trouble) -> Color {
+fn color(problem: &ShownAlert) -> Color {
     if problem.is_critical { Color::Red } else { Color::Yellow }
 }
 
@@ -200,7 +200,7 @@ mod tests {
     use ratatui::backend::TestBackend;
 
     use super::*;
-    use crate::commands::figures::tests::slow_figures;
+    use crate::commands::metrics::tests::slow_metrics;
 
     fn screen(view: &mut View, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("a terminal");
@@ -208,21 +208,21 @@ mod tests {
         terminal.backend().to_string()
     }
 
-    fn figures() -> Figures {
-        let mut figures = slow_figures();
+    fn metrics() -> Metrics {
+        let mut metrics = slow_metrics();
         // Rates depend on the clock.
-        for pipeline in &mut figures.pipelines {
+        for pipeline in &mut metrics.pipelines {
             pipeline.line.rate = 10_000.0;
             pipeline.stages.iter_mut().for_each(|stage| stage.rate = 100.0);
         }
-        figures
+        metrics
     }
 
     #[test]
     fn what_needs_attention_comes_first_and_is_explained() {
         let mut view = View::new("http://127.0.0.1:8080");
         assert!(screen(&mut view, 80, 24).contains("counting …"));
-        view.update(Ok(figures()));
+        view.update(Ok(metrics()));
         let screen = screen(&mut view, 80, 24);
         let lines: Vec<_> = screen.lines().map(|line| line.trim_matches('"').trim_end()).collect();
         assert_eq!(
@@ -238,13 +238,13 @@ mod tests {
             "{screen}"
         );
         assert_eq!(lines[20], "! orders/notify: notify is slow\\u{1b}[2J. Scale it.");
-        assert!(lines[23].contains("q end"), "{screen}");
+        assert!(lines[23].contains("q quit"), "{screen}");
     }
 
     #[test]
     fn selection_and_sorting_show_other_lines() {
         let mut view = View::new("http://127.0.0.1:8080");
-        view.update(Ok(figures()));
+        view.update(Ok(metrics()));
         view.sort();
         view.select(1);
         let screen = screen(&mut view, 120, 30);
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_lost_server_leaves_the_last_figures() {
         let mut view = View::new("http://127.0.0.1:8080");
-        view.update(Ok(figures()));
+        view.update(Ok(metrics()));
         view.update(Err(crate::failure::Failure::usage("cannot reach the server")));
         let screen = screen(&mut view, 80, 24);
         assert!(

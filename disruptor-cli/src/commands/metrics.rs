@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::output::plain;
 
-/// The row for alerts that are about no pipeline. No pipeline has this name.
+/// The name of the row for server-wide alerts. No pipeline can have this name.
 pub(crate) const SERVER: &str = "(server)";
 
 /// Computes rates from consecutive overviews.
@@ -18,7 +18,7 @@ pub(crate) struct Sampler {
 
 /// The metrics of all pipelines.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     pub(crate) pipelines: Vec<Pipeline>,
 }
 
@@ -42,12 +42,12 @@ pub(crate) struct Line {
     pub(crate) latency: Option<f64>,
     pub(crate) failed: u64,
     /// Its worst alert.
-    pub(crate) problem: Option<Trouble>,
+    pub(crate) problem: Option<ShownAlert>,
 }
 
 /// An alert as it is shown.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Trouble {
+pub(crate) struct ShownAlert {
     /// The kind of alert, in one word, such as `slow`.
     pub(crate) kind: String,
     pub(crate) is_critical: bool,
@@ -55,7 +55,7 @@ pub(crate) struct Trouble {
     pub(crate) text: String,
 }
 
-impl Trouble {
+impl ShownAlert {
     /// Hints name commands that show events, so they only apply to a served pipeline.
     fn new(alert: &Alert, is_served: bool) -> Self {
         let name = alert.pipeline.as_deref().unwrap_or_default();
@@ -79,7 +79,7 @@ impl Trouble {
 
 impl Sampler {
     /// Returns the metrics since the last call. The first call has no rates.
-    pub(crate) fn add(&mut self, overview: Overview) -> Figures {
+    pub(crate) fn add(&mut self, overview: Overview) -> Metrics {
         let now = Instant::now();
         let (then, before) = self.last.take().unwrap_or((now, Vec::new()));
         let pipeline = |status: &PipelineStatus| {
@@ -89,16 +89,16 @@ impl Sampler {
                 (now - then).as_secs_f64(),
             )
         };
-        let mut figures = Figures { pipelines: overview.pipelines.iter().map(pipeline).collect() };
+        let mut metrics = Metrics { pipelines: overview.pipelines.iter().map(pipeline).collect() };
         for alert in &overview.alerts {
             let is_served =
                 |it: &PipelineStatus| alert.pipeline.as_ref() == Some(&it.name) && it.source.is_served();
-            let trouble = Trouble::new(alert, overview.pipelines.iter().any(is_served));
+            let trouble = ShownAlert::new(alert, overview.pipelines.iter().any(is_served));
             // Alerts are sorted by severity, so the first one is the worst.
-            figures.line_of(alert).problem.get_or_insert(trouble);
+            metrics.line_of(alert).problem.get_or_insert(trouble);
         }
         self.last = Some((now, overview.pipelines));
-        figures
+        metrics
     }
 }
 
@@ -135,7 +135,7 @@ impl Pipeline {
     }
 }
 
-impl Figures {
+impl Metrics {
     /// Returns the line of an alert's stage, or else of its pipeline. Adds the pipeline's line if it is
     /// missing.
     fn line_of(&mut self, alert: &Alert) -> &mut Line {
@@ -206,7 +206,7 @@ pub(crate) mod tests {
     }
 
     /// Metrics in which `orders/notify` is slow.
-    pub(crate) fn slow_figures() -> Figures {
+    pub(crate) fn slow_metrics() -> Metrics {
         let mut sampler = Sampler::default();
         sampler.add(overview(1));
         sampler.last.as_mut().expect("the first").0 -= std::time::Duration::from_secs(1);
@@ -215,8 +215,8 @@ pub(crate) mod tests {
 
     #[test]
     fn an_alert_marks_its_stage_and_stays_text() {
-        let figures = slow_figures();
-        let stages = &figures.pipelines[1].stages;
+        let metrics = slow_metrics();
+        let stages = &metrics.pipelines[1].stages;
         assert!(stages[0].problem.is_none() && stages[0].rate > stages[1].rate, "{stages:?}");
         assert_eq!(
             stages[1].problem.as_ref().expect("it is slow").text,
@@ -229,9 +229,9 @@ pub(crate) mod tests {
         let mut overview = overview(1);
         overview.alerts[0].stage = Some("logs".to_owned());
         overview.alerts.push(build!(Alert { kind: AlertKind::Disk }));
-        let figures = Sampler::default().add(overview);
-        let marked = figures.pipelines.iter().filter(|it| it.line.problem.is_some());
+        let metrics = Sampler::default().add(overview);
+        let marked = metrics.pipelines.iter().filter(|it| it.line.problem.is_some());
         assert_eq!(marked.map(|it| &it.line.name).collect::<Vec<_>>(), ["orders", SERVER]);
-        assert_eq!(figures.count(), 2);
+        assert_eq!(metrics.count(), 2);
     }
 }
