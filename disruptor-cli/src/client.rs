@@ -28,7 +28,7 @@ pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Resu
     Ok(builder(&Target::of(shared)?).retry_for(retry_for).on_wait(tell).build()?)
 }
 
-/// Returns a pipeline whose calls wait for the server. A wrong name or address fails at once.
+/// Returns a pipeline whose calls retry through outages. A wrong name or URL fails at once.
 pub(crate) fn pipeline_patiently(
     shared: &Shared,
     name: &str,

@@ -103,7 +103,7 @@ impl Error {
             Self::Settings { help, .. } => Some(help),
             Self::Unreachable { .. } => self.connection_fault().map(|fault| match fault {
                 ConnectionFault::Certificate => {
-                    "for a private certificate, pass the file with its CA certificate"
+                    "for a private certificate, pass the PEM file of its certificate authority"
                 }
                 ConnectionFault::Protocol => "a server with TLS needs a URL with `https://`",
                 ConnectionFault::Network => "start a server with `disruptor serve`, or check the URL",

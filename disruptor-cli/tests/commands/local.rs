@@ -129,7 +129,7 @@ fn test_shows_what_is_different_and_sends_nothing() {
         file("wrong.yaml", &wrong);
         let (code, out, error) = disruptor(scratch.path(), &["test", "wrong.yaml"], b"");
         let expected = format!(
-            "differs {name}  hide lets pass:\n    - {{\"quantity\":6}}\n    + {{\"quantity\":5}}\n    \
+            "differs {name}  hide passes:\n    - {{\"quantity\":6}}\n    + {{\"quantity\":5}}\n    \
              (- expected, + found)\n"
         );
         assert_eq!((code, out), (1, expected), "{error}");

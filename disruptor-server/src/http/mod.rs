@@ -86,7 +86,7 @@ impl utoipa::Modify for RenamedKeys {
                 }
                 _ => continue,
             };
-            let note = format!("\n\nRequests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
+            let note = format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
             description.get_or_insert_default().push_str(&note);
         }
     }

@@ -20,7 +20,7 @@ const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"
 /// The maximum number of events in a request with an idempotency key.
 const MAX_REQUEST_EVENTS: usize = 10_000;
 
-/// The time for which a server may be away while events are published.
+/// How long to retry while the server is unreachable or busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Publish events

@@ -170,7 +170,7 @@ impl Apply {
                         .collect();
                     if !lost.is_empty() {
                         let question = format!(
-                            "`{name}` will lose the stage {} and its position. Change it?",
+                            "`{name}` loses {}, including the stored position. Change it?",
                             lost.join(" and ")
                         );
                         confirm(&question, self.yes)?;
