@@ -29,7 +29,7 @@ pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Resu
 }
 
 /// Returns a pipeline whose calls retry through outages. A wrong name or URL fails at once.
-pub(crate) fn pipeline_patiently(
+pub(crate) fn pipeline_with_retries(
     shared: &Shared,
     name: &str,
     retry_for: Duration,

@@ -135,8 +135,8 @@ impl Publish {
             }
             return self.publish_input(shared, io::stdin());
         }
-        let impatient = client::connect(shared)?.pipeline(&self.pipeline);
-        let patient = client::connect_with_retries(shared, RETRY_TIMEOUT)?.pipeline(&self.pipeline);
+        let fail_fast = client::connect(shared)?.pipeline(&self.pipeline);
+        let retrying = client::connect_with_retries(shared, RETRY_TIMEOUT)?.pipeline(&self.pipeline);
         let limit = Duration::try_from_secs_f64(self.timeout);
         let limit = limit.map_err(|_| Failure::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
@@ -155,9 +155,9 @@ impl Publish {
                 message.publish_bytes(media, data.as_bytes())
             };
             // A wrong address ends this at once. Later events wait for the server.
-            let first = (number == 0).then(|| publish(&impatient));
+            let first = (number == 0).then(|| publish(&fail_fast));
             let first = first.filter(|result| !matches!(result, Err(error) if error.status() == Some(429)));
-            let one = first.unwrap_or_else(|| publish(&patient)).map_err(|error| {
+            let one = first.unwrap_or_else(|| publish(&retrying)).map_err(|error| {
                 let mut failure = Failure::from(error);
                 failure.stored += stored;
                 failure
@@ -174,7 +174,7 @@ impl Publish {
 
     /// Publishes the events of a file or of the standard input.
     fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result<(), Failure> {
-        let pipeline = client::pipeline_patiently(shared, &self.pipeline, RETRY_TIMEOUT)?;
+        let pipeline = client::pipeline_with_retries(shared, &self.pipeline, RETRY_TIMEOUT)?;
         if self.whole {
             let mut whole = Vec::new();
             input.read_to_end(&mut whole).map_err(unreadable)?;

@@ -74,7 +74,7 @@ struct Event<'a> {
 impl Read {
     pub(super) fn run(self, shared: &Shared) -> Result<(), Failure> {
         let retry_for = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
-        let mut read = client::pipeline_patiently(shared, &self.pipeline, retry_for)?.read();
+        let mut read = client::pipeline_with_retries(shared, &self.pipeline, retry_for)?.read();
         read = match self.from.as_deref() {
             None => read,
             Some("live") => read.live(),
