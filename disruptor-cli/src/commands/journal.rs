@@ -43,7 +43,7 @@ impl Journal {
                 Err(Failure::new(Code::Failed, "nobody has agreed").help("answer `y`, or add `--yes`"))
             }
             Ok(false) => Err(Failure::new(Code::Failed, "part of the journal is unreadable")
-                .help("`disruptor journal truncate DIRECTORY` removes the damaged tail, and saves it next to the journal")),
+                .help("`disruptor journal truncate DIRECTORY` moves the damaged tail to a separate file")),
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(error.into()),
             Err(error) => Err(Failure::new(Code::Failed, error.to_string())),
         }

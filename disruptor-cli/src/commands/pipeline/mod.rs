@@ -55,7 +55,8 @@ pub(crate) enum Pipeline {
         /// The pipeline's name
         name: String,
         /// The format of the drawing
-        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT", value_enum, default_value_t = GraphFormat::Text)]
+        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT")]
+        #[arg(value_enum, default_value_t = GraphFormat::Text)]
         drawing: GraphFormat,
     },
     /// Check that a pipeline accepts events and its stages are running
