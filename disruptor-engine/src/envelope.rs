@@ -23,7 +23,7 @@ use crate::idempotency::{IdempotencyKey, Mark};
 const VERSION: u8 = 1;
 
 /// The maximum length of a string in an envelope, in bytes.
-const LONGEST_TEXT: usize = u16::MAX as usize;
+const MAX_STRING_BYTES: usize = u16::MAX as usize;
 
 const KEY: u8 = 1;
 const ID: u8 = 2;
@@ -151,8 +151,8 @@ impl<'a> Message<'a> {
         let mut flags = if self.is_json { JSON } else { 0 };
         for (flag, field, text) in texts {
             let bytes = text.map_or(0, str::len);
-            if bytes > LONGEST_TEXT {
-                return Err(PublishError::Field { field, bytes, most: LONGEST_TEXT });
+            if bytes > MAX_STRING_BYTES {
+                return Err(PublishError::Field { field, bytes, most: MAX_STRING_BYTES });
             }
             flags |= if text.is_some() { flag } else { 0 };
         }
@@ -205,7 +205,7 @@ pub struct Event<'a> {
 }
 
 /// The bytes of an envelope without optional fields.
-const PLAIN: usize = 10;
+const PLAIN_BYTES: usize = 10;
 
 impl<'a> Event<'a> {
     /// Decodes an event from its bytes in the journal, for tools. Returns `None` if it is damaged or has an
@@ -213,7 +213,7 @@ impl<'a> Event<'a> {
     #[inline]
     #[must_use]
     pub fn decode(sequence: Sequence, stored: &'a [u8]) -> Option<Self> {
-        let payload = match stored.split_at_checked(PLAIN)? {
+        let payload = match stored.split_at_checked(PLAIN_BYTES)? {
             ([VERSION, 0 | JSON, ..], payload) => payload,
             _ => Fields(stored).message()?.payload,
         };
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn a_text_beyond_64_kib_is_refused() {
-        let long = "x".repeat(LONGEST_TEXT + 1);
+        let long = "x".repeat(MAX_STRING_BYTES + 1);
         let refused = Message::new(b"").id(&long).encode(0, &mut Vec::new());
         assert_eq!(refused, Err(PublishError::Field { field: "id", bytes: 65_536, most: 65_535 }));
     }

@@ -9,8 +9,8 @@ use futures_timer::Delay;
 
 use crate::PublishError;
 
-const MIN_PAUSE: Duration = Duration::from_micros(50);
-const MAX_PAUSE: Duration = Duration::from_millis(1);
+const MIN_DELAY: Duration = Duration::from_micros(50);
+const MAX_DELAY: Duration = Duration::from_millis(1);
 
 /// Repeats `attempt` until it returns a value.
 pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
@@ -19,7 +19,7 @@ pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> 
         if let Some(done) = attempt() {
             return done;
         }
-        let pause = (waited / 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        let pause = (waited / 4).clamp(MIN_DELAY, MAX_DELAY);
         Delay::new(pause).await;
         waited += pause;
     }

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::pipeline::{ExampleResult, Pipeline, StageKinds, run_examples};
 
 /// The default retention size. Events that stages still need are kept regardless.
-const KEPT: u64 = 1 << 30;
+const DEFAULT_KEEP_BYTES: u64 = 1 << 30;
 
 /// Pipelines that run in this process, without a server.
 ///
@@ -54,7 +54,7 @@ impl Local {
             };
             let next = definitions.iter().position(is_ready).unwrap_or(0);
             let mut definition = definitions.remove(next);
-            definition.retention.get_or_insert(Retention::Size(KEPT));
+            definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
             let place = data.join(&definition.name);
             let created = Pipeline::new(&place, definition, &kinds);
             pipelines.push(created?);

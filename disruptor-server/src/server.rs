@@ -28,7 +28,7 @@ use crate::{Error, http, tls};
 
 /// The cap on the default number of request threads. The default is half the CPUs: journals and stages have
 /// threads too, and responses are delayed if they all compete.
-const THREADS: usize = 8;
+const MAX_DEFAULT_THREADS: usize = 8;
 
 /// A running server. Dropping it stops it at once; events that were acknowledged are on the disk.
 ///
@@ -105,7 +105,7 @@ impl Server {
         let address = builder.address.clone().or_else(|| config.server.bind.clone());
         let address = address.unwrap_or_else(|| ADDRESS.to_owned());
         let threads = config.server.threads.unwrap_or_else(|| {
-            thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, THREADS)
+            thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_DEFAULT_THREADS)
         });
         let runtime = runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))

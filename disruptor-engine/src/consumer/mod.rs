@@ -21,7 +21,7 @@ use crate::stream::window::Batch;
 use crate::{ConsumeError, Error, Stream};
 
 /// The number of bytes that a consumer reads from the journal at a time.
-const READ_SIZE: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 
 /// The panic message of methods that need a name.
 const NEEDS_NAME: &str = "this consumer has no name: create it with `Stream::named`";
@@ -508,7 +508,7 @@ impl Consumer {
         let mut batch = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
         batch.begin(self.next);
         while batch.end() < limit
-            && batch.size() < READ_SIZE
+            && batch.size() < READ_BYTES
             && let Some(event) = follow.next_event()?
         {
             batch.push(event.bytes);

@@ -19,15 +19,15 @@ use crate::lock::lock;
 use crate::stream::{StreamCore, wait};
 use crate::{Error, Message, Publisher, files};
 
-/// The file is written again after this many events, but not sooner than after [`SAVE_PAUSE`]. Opening the
+/// The file is written again after this many events, but not sooner than after [`MIN_SAVE_DELAY`]. Opening the
 /// stream reads about as many events for timers.
 const SAVE_INTERVAL: Sequence = 100_000;
 
 /// Each write of the file has two syncs, which slow down those of the journal.
-const SAVE_PAUSE: Duration = Duration::from_secs(1);
+const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay before a retry when the stream was unavailable.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The timers of a stream.
 #[derive(Debug)]
@@ -215,27 +215,27 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
     let mut publisher = Publisher::new(Arc::clone(core));
     let mut saved_at = Instant::now();
     // A standby's timers are fired by the leader.
-    let look = || {
+    let check = || {
         let pending = lock(&core.timers.pending);
         (pending.next().filter(|_| !core.is_standby()), pending.has_many())
     };
     while !core.is_closed() {
         core.update_retention();
-        let (next, is_to_save) = look();
+        let (next, is_to_save) = check();
         let until_timer = next.map(|next| next.duration_since(SystemTime::now()).unwrap_or_default());
-        let until_save = is_to_save.then(|| SAVE_PAUSE.saturating_sub(saved_at.elapsed()));
+        let until_save = is_to_save.then(|| MIN_SAVE_DELAY.saturating_sub(saved_at.elapsed()));
         let left = until_timer.into_iter().chain(until_save).min();
         if left != Some(Duration::ZERO) {
             // The system clock may be changed, so this waits for an hour at most.
             let deadline = left.map(|left| Instant::now() + left.min(Duration::from_secs(3600)));
             wait(&core.timers.changed, deadline, || {
-                (look() != (next, is_to_save) || core.is_closed()).then_some(())
+                (check() != (next, is_to_save) || core.is_closed()).then_some(())
             });
             continue;
         }
         saved_at = Instant::now();
         if !core.is_standby() && !fire(core, &mut publisher) || core.timers.save().is_err() {
-            let deadline = Some(Instant::now() + RETRY_PAUSE);
+            let deadline = Some(Instant::now() + RETRY_DELAY);
             wait(&core.timers.changed, deadline, || core.is_closed().then_some(()));
         }
     }

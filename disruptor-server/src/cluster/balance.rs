@@ -16,17 +16,17 @@ use super::{Cluster, Replica};
 use crate::util::{lock, log};
 
 /// How long the servers and leaders must be stable before any leadership moves.
-const CALM: Duration = Duration::from_secs(10);
+const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 
 /// The interval between plans. It lets gossip spread the result of the previous plan.
-const ROUND: Duration = Duration::from_secs(3);
+const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The timeout of a leadership request. It is too short for a retry, which could reach a leader that was just
 /// promoted.
-const ASK_ONCE: Duration = Duration::from_millis(50);
+const HANDOVER_REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of pipelines that a server takes over in one round.
-const MOVES: usize = 10;
+const MAX_MOVES: usize = 10;
 
 /// The initial and the maximum backoff before a server takes over the same pipeline again.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
@@ -50,7 +50,7 @@ pub(super) struct Steadiness {
 impl Steadiness {
     /// Whether another server may still be planning to take over the pipeline, based on an earlier offer.
     pub(super) fn was_offered(&self) -> bool {
-        self.offered.is_some_and(|time| time.elapsed() < ROUND)
+        self.offered.is_some_and(|time| time.elapsed() < ROUND_INTERVAL)
     }
 
     fn is_movable(&mut self, status: &Status, now: Instant) -> bool {
@@ -62,7 +62,7 @@ impl Steadiness {
             self.since = Some((status.epoch, now));
         }
         let may_ask = self.asked.as_ref().is_none_or(|(time, delay, _)| now >= *time + *delay);
-        self.since.is_some_and(|(_, time)| now >= time + CALM)
+        self.since.is_some_and(|(_, time)| now >= time + MIN_STABLE_TIME)
             && (status.role == Role::Leader || is_current && may_ask)
     }
 
@@ -82,7 +82,7 @@ pub(super) struct Balancer {
 
 impl Balancer {
     pub(super) fn new() -> Self {
-        Self { servers: Vec::new(), next_round: Instant::now() + CALM }
+        Self { servers: Vec::new(), next_round: Instant::now() + MIN_STABLE_TIME }
     }
 
     pub(super) fn turn(&mut self, cluster: &Cluster) {
@@ -91,16 +91,16 @@ impl Balancer {
         let alive = members.iter().filter(|member| member.state == State::Alive);
         let servers: Vec<_> = alive.map(|member| member.name.clone()).collect();
         if servers != self.servers {
-            (self.servers, self.next_round) = (servers, now + CALM);
+            (self.servers, self.next_round) = (servers, now + MIN_STABLE_TIME);
         }
         if now < self.next_round {
             return;
         }
-        self.next_round = now + ROUND;
+        self.next_round = now + ROUND_INTERVAL;
         let mut moves = plan(&seats(&members));
         moves.retain(|(_, to)| *to == cluster.node());
         // Only half, because handovers of the last round may still be in progress.
-        moves.truncate(moves.len().div_ceil(2).min(MOVES));
+        moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
         for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);
             let Some(Replica { replication: Some(replication), steadiness, .. }) =
@@ -111,7 +111,7 @@ impl Balancer {
             // Gossip may be older than a promotion.
             if replication.status().epoch == seat.epoch {
                 steadiness.note_request(now);
-                replication.ask_to_lead(ASK_ONCE);
+                replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
                 drop(replicas);
                 let (name, leader) = (seat.name, seat.leader);
                 log(format_args!("pipeline `{name}`: asks `{leader}` to hand over, to spread the leaders"));
@@ -245,7 +245,7 @@ mod tests {
         let (mut steadiness, start) = (Steadiness::default(), Instant::now());
         let status = Status { leader: Some("a".to_owned()), ..Status::default() };
         assert!(!steadiness.is_movable(&status, start));
-        let now = start + CALM;
+        let now = start + MIN_STABLE_TIME;
         assert!(steadiness.is_movable(&Status { lag: 5, ..status.clone() }, now));
         assert!(!steadiness.is_movable(&Status { next: 4, lag: 1, ..status.clone() }, now));
         let status = Status { next: 5, ..status };

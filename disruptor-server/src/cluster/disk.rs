@@ -19,7 +19,7 @@ use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
 
 /// The file in a stream's directory that makes it a replica.
-const PLACE: &str = "replica.json";
+const POSITION_FILE: &str = "replica.json";
 
 const TOMBSTONES: &str = "deleted.json";
 
@@ -80,13 +80,13 @@ impl Record {
 /// Whether a replica has never seen a leader. Every other replica may have events, because its position is
 /// stored only periodically.
 fn was_never_led(directory: &Path) -> bool {
-    let place = fs::read(directory.join(STREAM).join(PLACE)).unwrap_or_default();
+    let place = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
 }
 
 /// Removes the files that mark a directory as a replica. Its events stay.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    for path in [directory.join(STREAM).join(PLACE), directory.join(RECORD)] {
+    for path in [directory.join(STREAM).join(POSITION_FILE), directory.join(RECORD)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -115,8 +115,8 @@ impl Tombstones {
         let all: BTreeSet<_> = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             text => serde_json::from_slice(&text?).map_err(|error| {
-                let remedy = "remove the file, and the server gets it from the cluster again";
-                io::Error::other(format!("{TOMBSTONES}: {error}; {remedy}"))
+                let hint = "remove the file, and the server gets it from the cluster again";
+                io::Error::other(format!("{TOMBSTONES}: {error}; {hint}"))
             })?,
         };
         Ok(Self { path, saved: all.len(), all })

@@ -45,7 +45,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a waiting request polls its condition.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// This server's part in a cluster.
 pub(crate) struct Cluster {
@@ -300,7 +300,7 @@ impl Cluster {
             if result.is_ok() && is_final || start.elapsed() >= limit {
                 break result;
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         };
         let mut replicas = lock(&self.replicas);
         let steadiness = &mut replicas.get_mut(name)?.steadiness;
@@ -323,7 +323,7 @@ impl Cluster {
             if result.is_ok() || start.elapsed() >= limit {
                 return Some(result);
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -13,15 +13,15 @@ use disruptor_engine::config::{ConfigError, Document};
 use super::disk::{Record, is_local};
 use super::host::Program;
 use super::step::{Facts, Step};
-use super::{Cluster, POLL, Replica, describe};
+use super::{Cluster, POLL_INTERVAL, Replica, describe};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
 /// The timeout for a pipeline's handover when its definition changes, and for its thread to exit.
-const HANDOVER: Duration = Duration::from_secs(5);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many times an entry is reread while other servers keep changing it.
-const ATTEMPTS: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 impl Cluster {
     /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others.
@@ -65,7 +65,7 @@ impl Cluster {
     /// Reconciles one name between the list and this server, and returns its slot. The caller holds the
     /// change lock.
     pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             self.ensure_running()?;
             let list = self.read_list(Some(name))?;
             let slot = list.slots.get(name).cloned().unwrap_or_default();
@@ -163,7 +163,7 @@ impl Cluster {
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
             // The others take over meanwhile.
-            self.halt(name, HANDOVER)?;
+            self.halt(name, HANDOVER_TIMEOUT)?;
         }
         let listing = record.listing.clone();
         let is_running = {
@@ -233,14 +233,14 @@ impl Cluster {
     pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
         let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
         let Some((replication, thread)) = taken else { return Ok(()) };
-        let deadline = Instant::now() + limit + HANDOVER;
+        let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
         // It only has to stop; whether the handover succeeded doesn't matter here.
         let _ = replication.map(|replication| replication.stop(limit));
         while thread.strong_count() > 0 {
             if Instant::now() >= deadline {
                 return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

@@ -10,13 +10,13 @@ use disruptor_cluster::replication::{Details, REPLICATE, Role, Status};
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::disk::{Record, unmark};
-use super::{Cluster, POLL, describe};
+use super::{Cluster, POLL_INTERVAL, describe};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted, Refusal};
 use crate::util::lock;
 
 /// How long to wait for a new pipeline to get a leader.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
@@ -198,7 +198,7 @@ impl Cluster {
     /// Waits until a pipeline is open on this server and its status satisfies `check`. The error says what is
     /// missing.
     fn wait_for(&self, name: &str, check: impl Fn(&Status) -> bool) -> Result<Arc<Hosted>, String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let status = self.status(name).unwrap_or_default();
             if let Some(hosted) = self.pipelines.get(name).filter(|_| check(&status)) {
@@ -208,7 +208,7 @@ impl Cluster {
                 let failure = || self.pipelines.failure(name).map(|problems| describe(&problems));
                 return Err(status.problem.or_else(failure).unwrap_or("no server leads it yet".to_owned()));
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

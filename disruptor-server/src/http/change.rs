@@ -12,7 +12,7 @@ use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Payload, Shared, find};
 
 /// How long a request waits for stages to finish their current events.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Change the definition of a pipeline
 ///
@@ -51,6 +51,6 @@ pub(super) async fn change(
             Problem::new(text).at("/name").help("create a pipeline with the new name"),
         ]));
     }
-    let hosted = blocking(move || app.pipelines.change(definition, STOP)).await??;
+    let hosted = blocking(move || app.pipelines.change(definition, STOP_TIMEOUT)).await??;
     Ok(json(StatusCode::OK, &details(&hosted)?))
 }

@@ -19,10 +19,10 @@ use crate::app::App;
 use crate::cluster::Cluster;
 
 /// How long a request waits for another server to hand over.
-const HANDOVER: Duration = Duration::from_secs(15);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a join request waits for the other server.
-const JOIN: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn member_state(state: membership::State) -> MemberState {
     match state {
@@ -131,7 +131,7 @@ pub(super) async fn promote(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    steer(&app, pipeline, |cluster, name| cluster.promote(name, HANDOVER)).await
+    steer(&app, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
 }
 
 /// Continue a pipeline from this server's replica
@@ -153,7 +153,7 @@ pub(super) async fn resolve(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    steer(&app, pipeline, |cluster, name| cluster.resolve(name, HANDOVER)).await
+    steer(&app, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
 }
 
 /// Runs a command for a replicated pipeline, and shows the cluster afterwards.
@@ -193,7 +193,7 @@ pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> R
         Failure::bad_request(error.to_string()).help("send {\"seed\": \"10.0.0.2:7946\"}")
     })?;
     let it = Arc::clone(&cluster);
-    blocking(move || it.membership.join(&seed.seed, JOIN))
+    blocking(move || it.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| Failure::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     Ok(json(StatusCode::OK, &details(&cluster)))
@@ -214,7 +214,7 @@ pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> R
 pub(super) async fn leave(State(app): State<Shared>) -> Result<Response, Failure> {
     let cluster = cluster(&app)?;
     let it = Arc::clone(&cluster);
-    let busy = blocking(move || it.leave(HANDOVER)).await?;
+    let busy = blocking(move || it.leave(HANDOVER_TIMEOUT)).await?;
     if !busy.is_empty() {
         return Err(Failure::later(format!("these pipelines aren't handed over yet: {}", busy.join(", "))));
     }

@@ -20,7 +20,7 @@ use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
 /// The maximum number of dead letters in a response.
-const MOST: u64 = 10_000;
+const MAX_LETTERS: u64 = 10_000;
 
 /// Which dead letters to read.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -91,7 +91,7 @@ fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, Failure> {
 }
 
 fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<Bytes, Failure> {
-    let most = query.limit.map_or(MOST, |limit| limit.0.min(MOST));
+    let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
     let (mut lines, mut count) = (BytesMut::new(), 0);
     let mut writer = Writer::new(Frame::Nothing, false);
     let mut add = |letter: &DeadLetter<'_>| {

@@ -34,10 +34,10 @@ use crate::clients::Client;
 use crate::tls::Acceptor;
 
 /// The timeout of the TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a reader has to receive its last events when the server stops.
-const LAST_READ: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Accepts connections until the server stops, and then waits until all of them have ended.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
@@ -92,7 +92,7 @@ async fn connect(stream: TcpStream, peer: SocketAddr, app: Shared, router: Route
     match app.acceptor() {
         Acceptor::Plain => talk(stream, peer, app, router).await,
         Acceptor::Tls(tls) => {
-            if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE, tls.accept(stream)).await {
+            if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
                 talk(stream, peer, app, router).await;
             }
         }
@@ -171,7 +171,7 @@ async fn serve_with_hyper<S>(
         if reads.load(Ordering::Relaxed) {
             // A reader that doesn't drain its response would delay the shutdown. It can resume later by
             // sequence.
-            let _ = tokio::time::timeout(LAST_READ, served).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
         } else {
             let _ = served.await;
         }

@@ -18,7 +18,7 @@ use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Hosted, Refusal};
 
 /// How long a request waits for stages to finish their current events.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
     let stream = hosted.pipeline.stream();
@@ -220,7 +220,7 @@ pub(super) async fn stop(
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
     let stopped = blocking(move || {
-        let busy = hosted.pipeline.stop_and_save(STOP).map_err(|error| {
+        let busy = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
             Failure::later(format!(
                 "the stages are stopped, but a restart or a failover would undo that: {error}"
             ))

@@ -19,7 +19,7 @@ use crate::stages::{self, Context};
 use crate::util::lock;
 
 /// How often to check whether the stages have stopped.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// All stages of a pipeline.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl Stages {
             if busy.is_empty() || Instant::now() >= deadline {
                 return busy.into_iter().map(|stage| stage.name.clone()).collect();
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -20,10 +20,10 @@ pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
-const REOPEN: Duration = Duration::from_secs(5);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long stages have to finish their current event when another server takes over.
-const RELEASE: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn needs_cluster() -> Problem {
     Problem::new("the pipeline has copies on other servers, and this server belongs to no cluster")
@@ -270,7 +270,7 @@ impl Pipelines {
 
     /// Opens a local pipeline that was just closed, with this definition.
     pub(crate) fn reopen_local(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
-        let (directory, deadline) = (self.directory.join(&definition.name), Instant::now() + REOPEN);
+        let (directory, deadline) = (self.directory.join(&definition.name), Instant::now() + REOPEN_TIMEOUT);
         loop {
             match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
@@ -363,7 +363,7 @@ impl Pipelines {
             hosted.drop_publishers();
             hosted.pipeline.stop_inputs();
             // A stage that is stuck doesn't hold up the others.
-            hosted.pipeline.stop(RELEASE);
+            hosted.pipeline.stop(RELEASE_TIMEOUT);
         }
     }
 

@@ -37,7 +37,7 @@ impl<'a> Check<'a> {
         (!self.environment.is_dry_run).then_some(&self.environment.permissions)
     }
 
-    /// Refuses the placeholder in a definition that was read from a server and sent back.
+    /// Rejects the placeholder in a definition that was read from a server and sent back.
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
@@ -63,7 +63,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Refuses a `url` whose host the operator doesn't allow.
+    /// Rejects a `url` whose host the operator doesn't allow.
     pub(super) fn origin(&mut self, origin: &Origin) {
         if let Some(Err(text)) = self.permissions().map(|permissions| permissions.targets.check(origin)) {
             let help = format!(

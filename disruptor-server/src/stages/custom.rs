@@ -12,8 +12,8 @@ use super::{Check, Context, Kind};
 
 /// A custom stage. The server creates it on a thread of its own, at the start and after a panic.
 ///
-/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. What it keeps in its variables is lost
-/// each time, unless it is [`replayed`].
+/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. Its captured state is lost on each
+/// restart, unless it is [`replayed`].
 ///
 /// A stage with state implements [`save`](Self::save) and [`load`](Self::load). After an error, a panic, a
 /// restart or a failover, the server creates it again, loads its last snapshot, and replays the events since.
@@ -58,7 +58,7 @@ pub trait Stage: Send {
     /// Restores a snapshot that [`save`](Self::save) returned, perhaps in an earlier build.
     ///
     /// # Errors
-    /// An error halts the stage, and its status names the way out.
+    /// An error halts the stage, and its status says how to recover.
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let _ = snapshot;
         Err(std::io::Error::new(
@@ -74,7 +74,7 @@ pub trait Stage: Send {
     }
 }
 
-/// Gives a stage its state back by replaying all events, whenever it is created. This needs no
+/// Rebuilds a stage's state by replaying all events whenever the stage is created. This needs no
 /// [`save`](Stage::save), but takes longer as the pipeline grows, and halts the stage once retention has
 /// removed an event.
 pub fn replayed(stage: impl Stage) -> impl Stage {
@@ -102,9 +102,9 @@ impl<F: FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for F {
 /// What a stage decides about an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Later stages get the event.
+    /// The event is passed to downstream stages.
     Pass,
-    /// Later stages don't get it, for this reason.
+    /// The event is withheld from downstream stages, for this reason.
     Reject(String),
 }
 

@@ -1,8 +1,8 @@
 //! Publishes a stage's events to other pipelines, so that each arrives once.
 //!
-//! Every event gets an id that says where it comes from. A pipeline leaves out events whose id it knows from
-//! its last 100,000 events, so those that come again after a crash don't count twice. To keep within that
-//! number, the stage's position is stored before the target has taken in many events.
+//! Every event gets an id that identifies its origin. A pipeline deduplicates against the ids of its last
+//! 100,000 events, so events that are resent after a crash aren't published twice. To stay within that
+//! window, the stage's position is stored before the target has accepted many events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use super::handler::Failure;
 use super::neighbours::Neighbours;
 use crate::inlet::{Inlet, InletError};
 
-/// The number of events that a target may take in before the stage's position is stored: a part of those
-/// whose ids it knows.
+/// The number of events that a target may accept before the stage's position must be stored: a fraction of
+/// its deduplication window.
 const MAX_UNSTORED_EVENTS: Sequence = 25_000;
 
 /// How the ids of routed events begin.
@@ -29,7 +29,7 @@ pub(super) struct Deliveries {
     /// The pipeline and the stage from which the events come.
     source: String,
     targets: BTreeMap<String, Target>,
-    /// The number of bytes that wait.
+    /// The number of pending bytes.
     size: usize,
 }
 
@@ -40,12 +40,12 @@ struct Target {
     /// The sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     last: Sequence,
-    /// The source's sequence of the last event that waits, and of the last one that has arrived.
+    /// The source sequence of the last pending event, and of the last delivered one.
     newest: Option<Sequence>,
     delivered: Option<Sequence>,
 }
 
-/// An event that waits for its publication. Servers send it to each other, so its fields are a format.
+/// An event that is waiting to be published. Servers send it to each other, so its fields are a wire format.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Delivery {
     id: String,
@@ -97,18 +97,18 @@ impl Deliveries {
         Self { neighbours, source, targets: BTreeMap::new(), size: 0 }
     }
 
-    /// Returns the number of bytes that wait.
+    /// Returns the number of pending bytes.
     pub(super) fn size(&self) -> usize {
         self.size
     }
 
-    /// Forgets what waits.
+    /// Discards the pending events.
     pub(super) fn clear(&mut self) {
         self.targets.values_mut().for_each(|target| target.waiting.clear());
         self.size = 0;
     }
 
-    /// Adds an event for a pipeline, with other data if there is some.
+    /// Adds an event for a pipeline, optionally with replacement data.
     pub(super) fn add(&mut self, target: &str, event: &Event<'_>, data: Option<(&[u8], bool)>) {
         let (data, is_json) = data.unwrap_or((event.payload(), event.is_json()));
         let owned = |text: Option<&str>| text.map(str::to_owned);
@@ -138,7 +138,7 @@ impl Deliveries {
         self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
 
-    /// Finds the pipelines for which something waits, or says which one is missing.
+    /// Resolves the pipelines that have pending events, or reports which one is missing.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
             if target.inlet.is_none() {
@@ -148,8 +148,7 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Replaces the data of the events that wait for a pipeline, in their order. Those without any aren't
-    /// published.
+    /// Replaces the data of a pipeline's pending events, in order. Events that get no data aren't published.
     pub(super) fn replace(&mut self, target: &str, data: Vec<Option<(Vec<u8>, bool)>>) {
         let Some(target) = self.targets.get_mut(target) else { return };
         let mut data = data.into_iter();
@@ -162,7 +161,7 @@ impl Deliveries {
         });
     }
 
-    /// Publishes what waits, and returns when it is on the disk.
+    /// Publishes the pending events, and returns when they are on disk.
     pub(super) fn send(&mut self) -> Result<(), Failure> {
         self.find_targets()?;
         for (name, target) in &mut self.targets {

@@ -1,5 +1,5 @@
-//! The stages `filter` and `map`. Their thread tries each event, counts, and finds those that fail. Later
-//! stages and readers then apply the same filters again.
+//! The stages `filter` and `map`. A stage's thread evaluates each event, keeps the counts, and finds the
+//! events that fail. Downstream stages and readers then apply the same filters again.
 
 use disruptor_api::Secret;
 use disruptor_engine::Event;
@@ -8,7 +8,7 @@ use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, View};
 use super::{Check, Context, Kind};
 
-/// The most events in a batch. Later stages wait for that many.
+/// The maximum number of events in a batch. Downstream stages wait for the whole batch.
 const MAX_BATCH_EVENTS: usize = 64;
 
 /// The definition of a `filter` or a `map`.

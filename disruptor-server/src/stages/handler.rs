@@ -9,7 +9,7 @@ use disruptor_engine::{BoxError, Event, Outcome, Sequence};
 
 /// A stage that handles events in batches.
 pub(crate) trait Handler: Send {
-    /// Returns the most events in a batch.
+    /// Returns the maximum number of events in a batch.
     fn batch(&self) -> usize {
         1
     }
@@ -19,24 +19,24 @@ pub(crate) trait Handler: Send {
         false
     }
 
-    /// Begins a batch. If the one before has failed, its events come again.
+    /// Begins a batch. If the previous batch failed, its events are redelivered.
     fn begin(&mut self) {}
 
     /// Takes an event into the batch.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure>;
 
-    /// Handles the batch. Its events are handled afterwards.
+    /// Completes the batch. Its events count as handled afterwards.
     fn finish(&mut self) -> Result<(), Failure> {
         Ok(())
     }
 
-    /// Returns the events of the batch that later stages don't get, if that was decided only in
-    /// [`finish`](Self::finish): they are rejected or dead.
+    /// Returns the events of the batch that [`finish`](Self::finish) rejected or dead-lettered. Downstream
+    /// stages don't get them.
     fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
         Vec::new()
     }
 
-    /// Makes everything durable that was handled. The position is stored afterwards.
+    /// Makes the effects of all handled events durable. The position is stored afterwards.
     fn sync(&mut self) -> Result<(), Failure> {
         Ok(())
     }
@@ -46,7 +46,7 @@ pub(crate) trait Handler: Send {
         false
     }
 
-    /// Does what is due when the position is stored.
+    /// Called once the position is stored.
     fn stored(&mut self) {}
 
     /// Whether a new handler must get the state of the last one, from a snapshot or by a replay.
@@ -65,7 +65,7 @@ pub(crate) trait Handler: Send {
     }
 }
 
-/// How a stage is created and repeated.
+/// How a stage is created and retried.
 #[derive(Clone)]
 pub(crate) struct Recipe {
     /// Creates the handler, on the stage's thread.

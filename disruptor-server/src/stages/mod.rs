@@ -54,10 +54,10 @@ trait Kind<'a> {
     /// Returns how to create the running stage. The definition has passed [`check`](Self::check).
     fn build(&self, context: &Context<'_>) -> Recipe;
 
-    /// Returns every secret with its pointer. A definition that has `***` there is refused.
+    /// Returns every secret with its pointer. A definition that has `***` there is rejected.
     fn secrets(&self) -> Vec<(String, &'a Secret)>;
 
-    /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles are refused.
+    /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles can be rejected.
     fn targets(&self) -> Vec<(String, &'a str)>;
 
     /// Whether the stage runs in a dry run. Otherwise a stage that passes every event replaces it.

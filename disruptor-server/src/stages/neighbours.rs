@@ -1,4 +1,4 @@
-//! The pipelines of a server, as far as they publish to each other.
+//! The graph of a server's pipelines that publish to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,15 +15,15 @@ use crate::inlet::{Inlet, InletError};
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     open: Mutex<BTreeMap<String, Neighbour>>,
-    /// Tells pipelines apart that have the same name after each other.
+    /// Distinguishes successive pipelines with the same name.
     count: AtomicU64,
     pub(crate) relay: OnceLock<Box<dyn Relay>>,
 }
 
 /// Publishes to pipelines that other servers lead.
 pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
-    /// As [`Inlet::publish`], but the sequences needn't be consecutive, and an error may leave some
-    /// published.
+    /// Like [`Inlet::publish`], but the sequences may not be consecutive, and some events may be published
+    /// despite an error.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;
 }
 

@@ -17,13 +17,13 @@ use crate::outgoing::read_certificates;
 #[serde(deny_unknown_fields, default)]
 pub struct Allowed {
     /// The targets that `http` and `nats` stages may call: `hooks.example.com`, `*.example.com:8443`,
-    /// `127.0.0.1:9000` or `10.0.0.0/8`. Without any, they may call none. A name that leads to a private
-    /// address also needs that address here.
+    /// `127.0.0.1:9000` or `10.0.0.0/8`. If the list is empty, they may call none. If a name resolves to a
+    /// private address, that address must be listed too.
     pub targets: Vec<String>,
     /// The directories in which `file` stages may write, besides that of the pipeline.
     pub directories: Vec<PathBuf>,
-    /// Files in PEM format with certificates of authorities that `http` and `nats` stages trust besides
-    /// Mozilla's list, such as that of your company.
+    /// PEM files with CA certificates, such as your company's, that `http` and `nats` stages trust in
+    /// addition to Mozilla's list.
     #[serde(alias = "ca_files")]
     pub authorities: Vec<PathBuf>,
     /// The programs that `exec` stages may run, by name, each with its arguments:
@@ -31,12 +31,12 @@ pub struct Allowed {
     pub programs: BTreeMap<String, Vec<String>>,
     /// The directories from which `file` inputs may read.
     pub read: Vec<PathBuf>,
-    /// The addresses on which `tcp` inputs may listen, besides those that only this machine reaches:
-    /// `0.0.0.0:9400`. Everybody who reaches such an address can publish.
+    /// The addresses on which `tcp` inputs may listen, besides loopback addresses: `0.0.0.0:9400`. Anyone who
+    /// can reach such an address can publish.
     pub listen: Vec<String>,
 }
 
-/// The part of [`Allowed`] that is about stages, checked.
+/// The validated part of [`Allowed`] that concerns stages.
 #[derive(Debug, Default)]
 pub(crate) struct Permissions {
     pub(super) targets: Targets,
@@ -85,7 +85,8 @@ impl Permissions {
     /// Whether stages may write in this directory.
     pub(super) fn allows_directory(&self, path: &Path) -> bool {
         let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-        // Links could lead out of an allowed directory, so the real path of what exists counts.
+        // Symlinks could escape an allowed directory, so check the real path of the nearest existing
+        // ancestor.
         let existing = path.ancestors().find_map(|part| part.canonicalize().ok());
         let is_below = |allowed: &PathBuf| {
             let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
@@ -96,7 +97,7 @@ impl Permissions {
     }
 }
 
-/// Finds the program of a command, as the system will.
+/// Finds the program of a command, as the OS will.
 fn check_program(command: &[String]) -> Result<(), String> {
     let program = command.first().ok_or("it has no command")?;
     let is_executable =

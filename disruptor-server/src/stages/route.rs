@@ -11,7 +11,7 @@ use super::handler::{Failure, Handler, Recipe, Taken};
 use super::view::{Passage, PureStage, View};
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
 
-/// The most events in a batch.
+/// The maximum number of events in a batch.
 const MAX_BATCH_EVENTS: usize = 1_024;
 
 /// Chooses the pipeline for each event.
@@ -80,7 +80,7 @@ impl Router {
         let found = match by.pass(event) {
             Passage::Passed => {
                 let value = by.see(*event);
-                // A text is looked up without its quotes.
+                // A string is looked up without its quotes.
                 match serde_json::from_slice::<String>(value.payload()) {
                     Ok(text) => self.cases.get(&text),
                     Err(_) => str::from_utf8(value.payload()).ok().and_then(|text| self.cases.get(text)),

@@ -1,5 +1,5 @@
-//! The targets that stages may call. A name counts, and also the address to which it leads, because whoever
-//! controls a name can point it at a private address.
+//! The targets that stages may call. Both the name and the address that it resolves to are checked, because
+//! whoever controls a name can point it at a private address.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -81,14 +81,14 @@ impl Target {
     fn allows_address(&self, address: IpAddr) -> bool {
         match &self.host {
             Host::Network(network) => network.contains(&address),
-            // This name never leads anywhere else.
+            // This name always resolves to loopback.
             Host::Name(name) => name == "localhost" && address.is_loopback(),
             Host::Below(_) => false,
         }
     }
 }
 
-/// The host and port of a web address.
+/// The host and port of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) host: String,
@@ -111,7 +111,7 @@ impl Origin {
         Ok(Self::new(authority, standard))
     }
 
-    /// Takes the host and port from an address. Without a port it has the standard one.
+    /// Takes the host and port from a URL's authority. The port defaults to `standard`.
     pub(super) fn new(authority: &Authority, standard: u16) -> Self {
         let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
         Self { host, port: authority.port_u16().unwrap_or(standard) }
@@ -169,7 +169,7 @@ impl Targets {
         }
     }
 
-    /// Whether stages may connect to an address to which an allowed name leads.
+    /// Whether stages may connect to an address that an allowed name resolves to.
     fn allows_resolved(&self, address: SocketAddr) -> bool {
         is_public(address.ip()) || self.allows_address(address)
     }

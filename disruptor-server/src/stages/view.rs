@@ -1,4 +1,4 @@
-//! What the filters and maps of a pipeline make of an event.
+//! Applies the filters and maps of a pipeline to an event.
 
 use std::mem;
 use std::sync::Arc;
@@ -73,7 +73,8 @@ impl View {
         &self.stages[index].name
     }
 
-    /// Sends an event through all stages. [`see`](Self::see) then returns it as it is behind them.
+    /// Sends an event through all stages. [`see`](Self::see) then returns it as it appears downstream of
+    /// them.
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
         // Each stage reads the JSON that the last map wrote, exactly as the stage's own thread did.
         let mut is_mapped = false;
@@ -104,7 +105,7 @@ impl View {
     }
 }
 
-/// Reads a pipeline's events as they are behind a stage.
+/// Reads a pipeline's events as they appear downstream of a stage.
 #[derive(Debug)]
 pub struct Reader {
     consumer: Consumer,
@@ -136,7 +137,7 @@ impl Reader {
         self.consumer.wait_async().await
     }
 
-    /// Returns the next event that has passed the stage, if it is there already.
+    /// Returns the next event that has passed the stage, if one is available.
     ///
     /// # Errors
     /// As [`Consumer::next`].

@@ -1,4 +1,4 @@
-//! The address for batches, which takes what the one for events takes.
+//! The batch route, which accepts the same requests as the events route.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -12,7 +12,7 @@ use crate::http::{Path, Query, Shared};
 
 /// Publish several events
 ///
-/// The same as `…/events`, which also takes several: an array, or a line for each event.
+/// An alias of `…/events`, which also accepts several events: an array, or one line for each event.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/events/batch",

@@ -1,4 +1,4 @@
-//! What the events of a request get beside their data, and their way into the ring.
+//! The envelope fields that a request gives its events, and publishing them to the ring.
 
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
@@ -11,17 +11,17 @@ use crate::http::problem::Failure;
 use crate::inlet::messages;
 use crate::pipelines::{Claim, Hosted};
 
-/// The number of events in a request with an `Idempotency-Key`.
+/// The maximum number of events in a request with an `Idempotency-Key`.
 const MAX_EVENTS_WITH_KEY: u64 = 10_000;
 
-/// The prefixes of the ids that the server gives: to timers, dead letters that are sent again, events from
-/// other pipelines and those of inputs.
+/// The prefixes of the ids that the server assigns to timers, resent dead letters, events from other
+/// pipelines and events from inputs.
 const RESERVED: [&str; 4] = ["timer/", "dead/", "route/", "input/"];
 
-/// The length of a key and of the other fields of an event.
+/// The maximum length of a key and of the other fields of an event.
 const MAX_FIELD_CHARS: usize = 1000;
 
-/// What a request says about all its events.
+/// The fields that a request sets on all its events.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
     pub(super) query: PublishQuery,
@@ -129,17 +129,17 @@ impl Envelope {
         })
     }
 
-    /// Refuses the last events of a request, behind `before` others, if the idempotency key was used for
-    /// other events.
+    /// Rejects the last events of a request, which follow `before` others, if the idempotency key was used
+    /// for different events.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), Failure> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part));
         Ok(hosted.pipeline.stream().publisher().check_key(key.cover(before, events.len())?, messages)?)
     }
 
-    /// Publishes events in parts of `max_events`, and adds each to `sent`. `before` events of the request
-    /// came before them, and `next` follows, or with `None` the end of the request. The caller holds the
-    /// [claim](Self::claim).
+    /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. `before` is the number of
+    /// earlier events in the request. `next` says what follows; `None` means the end of the request. The
+    /// caller holds the [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,

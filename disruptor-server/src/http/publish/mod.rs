@@ -30,10 +30,10 @@ use envelope::{Envelope, Sent};
 pub(super) use batch::{__path_publish_batch, publish_batch};
 pub(super) use several::{__path_publish_to_several, publish_to_several};
 
-/// The longest time for which a request waits for a stage.
+/// The maximum time for which a request waits for a stage.
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
-/// What a request says about all its events.
+/// The parameters that apply to all events of a request.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
@@ -44,35 +44,36 @@ pub(super) struct PublishQuery {
     /// The kind of the events, such as `order`.
     #[param(required = false, max_length = 1000)]
     kind: Option<String>,
-    /// What the events belong to, such as a request.
+    /// The correlation id of the events, such as the id of a request.
     #[param(required = false, max_length = 1000)]
     correlation: Option<String>,
     /// The event that caused these events.
     #[param(required = false, max_length = 1000)]
     causation: Option<String>,
-    /// Answer only when this stage has handled the event, with the outcome. For one event.
+    /// Respond only after this stage has handled the event, and include the outcome. The request must have
+    /// exactly one event.
     #[param(required = false)]
     until: Option<String>,
-    /// The longest time to wait for the stage, in seconds. The default is 30.
+    /// How long to wait for the stage, in seconds. The default is 30.
     #[param(required = false, minimum = 0, maximum = 300)]
     timeout: Option<f64>,
-    /// `csv` makes an event of each row of a table, whatever the request's type is.
+    /// `csv` publishes each CSV row as an event, regardless of the request's content type.
     #[param(required = false, pattern = "^csv$")]
     format: Option<String>,
-    /// The separator of the table, such as `;` or `tab`. The default follows from the header.
+    /// The CSV separator, such as `;` or `tab`. By default it is inferred from the header row.
     #[param(required = false)]
     separator: Option<String>,
-    /// The decimal mark of the table, `point` or `comma`. The default follows from the numbers.
+    /// The decimal mark in the CSV, `point` or `comma`. By default it is inferred from the numbers.
     #[param(required = false)]
     decimal: Option<String>,
-    /// The types of the table's columns, such as `zip:string,price:number`. The default follows from each
+    /// The types of the CSV columns, such as `zip:string,price:number`. By default each is inferred from the
     /// column's first value.
     #[param(required = false)]
     types: Option<String>,
 }
 
 impl PublishQuery {
-    /// Returns how to read the request's table, if it asks for that.
+    /// Returns the CSV options, if the request asks for CSV.
     fn table(&self) -> Result<Option<Options>, String> {
         match self.format.as_deref() {
             Some("csv") => {}
@@ -91,13 +92,13 @@ impl PublishQuery {
     }
 }
 
-/// How to repeat a request.
+/// The headers for retrying a request safely.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct PublishHeaders {
-    /// Makes a repeated request safe: its events are published only once. A request with the same key and
-    /// other events gets 422.
+    /// Makes a request safe to retry: its events are published only once. A request with the same key and
+    /// different events gets 422.
     #[param(
         rename = "Idempotency-Key",
         required = false,
@@ -118,7 +119,7 @@ struct PublishHeaders {
     idempotency_part: Option<String>,
 }
 
-/// The longest time that a request waits until its events are replicated.
+/// How long a request waits for its events to be replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The events of a request that are committed.
@@ -127,7 +128,7 @@ struct Progress {
     /// The sequence of the last one.
     sequence: i64,
     events: u64,
-    /// Whether this request has stored any of them, and not an earlier one with the same key.
+    /// Whether this request stored any of them, rather than an earlier request with the same key.
     has_new: bool,
 }
 
@@ -141,15 +142,16 @@ impl Progress {
         build!(Published { sequence, events, duplicate: !has_new })
     }
 
-    /// Adds to a failure how many events are stored nevertheless.
+    /// Adds to a failure the number of events that were stored despite it.
     fn fail(self, failure: Failure) -> Failure {
-        // The events that matched before a key was refused belong to the other request.
+        // The events that matched before a key was rejected belong to the other request.
         let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
         if is_refused { failure } else { failure.stored_before(self.events) }
     }
 }
 
-/// Waits until an event is committed. Replication can take any time, and then the client had better retry.
+/// Waits until an event is committed. Replication can stall indefinitely, so this times out and lets the
+/// client retry.
 async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
     if !hosted.pipeline.spec().is_replicated() {
         return Ok(receipt.committed().await?);
@@ -163,12 +165,12 @@ async fn committed(hosted: &Hosted, receipt: &Receipt) -> Result<i64, Failure> {
     }
 }
 
-/// The format in which events come.
+/// The format of the events in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Media {
     Json,
     Lines,
-    /// curl says this of everything.
+    /// The content type that curl sends by default, whatever the body is.
     Unknown,
     /// One event with any bytes.
     Bytes,
@@ -195,7 +197,7 @@ impl Media {
             | "application/jsonl"
             | "application/x-jsonlines"
             | "application/jsonlines" => Self::Lines,
-            // What has no length is a stream.
+            // A body without a length is treated as a stream.
             "" | "application/x-www-form-urlencoded" if headers.get(CONTENT_LENGTH).is_none() => Self::Lines,
             "" | "application/x-www-form-urlencoded" => Self::Unknown,
             media if media.ends_with("+json") => Self::Json,
@@ -206,9 +208,9 @@ impl Media {
 
 /// Publish events
 ///
-/// Answers when all of them are on the disk. Send one JSON value, an array of events, or a line for each
-/// event (`application/x-ndjson`), which may go on for any time. Plain `curl -d` works, too. Every other type
-/// is one event with these bytes, unless `format=csv` asks for an event for each row of a table.
+/// Responds once all events are on disk. Send one JSON value, an array of events, or one line for each event
+/// (`application/x-ndjson`), which can be streamed indefinitely. Plain `curl -d` works, too. With any other
+/// content type, the body is a single event, unless `format=csv` asks for one event for each CSV row.
 ///
 /// With `Accept: application/x-ndjson`, lines are acknowledged as they become durable.
 #[utoipa::path(
@@ -334,7 +336,7 @@ async fn store(
     Ok(published)
 }
 
-/// Takes the right to publish, which other requests may have if the pipeline has a single producer.
+/// Takes the right to publish. If the pipeline has a single producer, another request may hold it.
 fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
@@ -345,7 +347,7 @@ fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
     })
 }
 
-/// Refuses the name of a stage that the pipeline doesn't have.
+/// Rejects the name of a stage that the pipeline doesn't have.
 pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), Failure> {
     let names = hosted.pipeline.stage_names();
     if names.iter().any(|name| name == stage) {
@@ -366,12 +368,13 @@ async fn read_all(mut body: Body, limits: &Limits) -> Result<Bytes, Failure> {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
         Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help))
     };
-    // Many clients send everything before they read the response, so only a far larger one is cut short.
+    // Many clients send the whole body before they read the response, so reject early only if it is far over
+    // the limit.
     check(body.size_hint().lower() / 2)?;
     let (mut first, mut whole) = (Bytes::new(), Vec::new());
     while let Some(part) = stream::next_part(&mut body, limits.pause.0).await? {
         check((first.len().max(whole.len()) + part.len()) as u64)?;
-        // Most requests have one part, which isn't copied.
+        // Most bodies arrive in one chunk, which isn't copied.
         if first.is_empty() {
             first = part;
         } else {

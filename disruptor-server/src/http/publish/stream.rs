@@ -1,4 +1,4 @@
-//! Takes lines in as they arrive, and acknowledges them as they become durable.
+//! Publishes NDJSON lines as they arrive, and acknowledges them as they become durable.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use crate::pipelines::Hosted;
 /// The number of parts that may wait for the disk. The ring limits their events.
 const MAX_WAITING_PARTS: usize = 256;
 
-/// A stream of lines may pause for any time: for a year.
-const STREAM_PAUSE: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The read timeout of an NDJSON stream: a year, so effectively none.
+const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How long lines with an idempotency key wait for what follows them, unless the client waits for their
-/// acknowledgement. The last event of a request is stored with the fact that it is the last.
+/// How long lines with an idempotency key are held to see what follows them, unless the client is waiting for
+/// their ack. The last event of a request is stored with a mark that says so.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// How far a request has come, and its result once it has ended.
+/// A request's progress, and its result once it has ended.
 type State = (Progress, Option<Result<(), Failure>>);
 
 /// Publishes all lines. If `acknowledges`, the response has a line whenever events have become durable.
@@ -55,7 +55,7 @@ pub(super) async fn publish_lines(
         return result(&state.borrow()).map(|progress| json(StatusCode::OK, &progress.to_published()));
     }
     tokio::spawn(work);
-    // The status tells whether the first events were published. A request that is refused for its key may
+    // The status reports whether the first events were published. A request that is rejected for its key may
     // begin with duplicates, which are acknowledged first.
     let _ = state.wait_for(|(progress, end)| progress.events > 0 || end.is_some()).await;
     let first = state.borrow().clone();
@@ -85,7 +85,7 @@ fn result((progress, end): &State) -> Result<Progress, Failure> {
     }
 }
 
-/// Publishes all lines, and tells how far it has come.
+/// Publishes all lines, and reports its progress.
 async fn take_in(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -106,7 +106,7 @@ async fn take_in(
     match select(pin!(publish), pin!(acknowledge)).await {
         Either::Left((published, acknowledge)) => acknowledge.await.and(published),
         Either::Right((Ok(()), publish)) => publish.await,
-        // The journal has failed, so nothing more is taken in.
+        // The journal has failed, so stop reading the request.
         Either::Right((failed, _)) => failed,
     }
 }
@@ -117,9 +117,9 @@ struct Intake<'a> {
     envelope: &'a Envelope,
     receipts: mpsc::Sender<Sent>,
     published: u64,
-    /// Events with an idempotency key that wait for what follows them.
+    /// Events with an idempotency key that are held until it is known what follows them.
     held: Option<Events>,
-    /// The last events, if they were published without knowing that.
+    /// The last events, if they were published before it was known what follows them.
     unclosed: Option<Events>,
 }
 
@@ -149,7 +149,7 @@ impl Intake<'_> {
             };
             let part = tokio::select! {
                 biased;
-                part = next_part(&mut body, STREAM_PAUSE) => Some(part?),
+                part = next_part(&mut body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
                     let help = "send the lines after those that are stored again";
                     return Err(Failure::later("the server is stopping").help(help));
@@ -182,7 +182,7 @@ impl Intake<'_> {
         }
     }
 
-    /// Publishes the events that are held. `next` follows them, or with `None` the end of the request.
+    /// Publishes the held events. `next` says what follows; `None` means the end of the request.
     async fn flush(&mut self, next: Option<Next>) -> Result<(), Failure> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let (max_events, mut sent) = (self.hosted.pipeline.stream().ring_size() / 4, Vec::new());
@@ -202,13 +202,13 @@ impl Intake<'_> {
     }
 }
 
-/// Returns the next part of a request, or `None` at its end.
+/// Returns the next chunk of a request's body, or `None` at its end.
 pub(super) async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
     if body.is_end_stream() {
         return Ok(None);
     }
     loop {
-        // Most parts are there already, and need no timer.
+        // Most chunks are already available, and need no timer.
         let frame = match body.frame().now_or_never() {
             Some(frame) => frame,
             None => tokio::time::timeout(pause, body.frame()).await.map_err(|_| {

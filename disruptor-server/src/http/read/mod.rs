@@ -37,17 +37,17 @@ const WRITE_BYTES: usize = 128 << 10;
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ReadQuery {
-    /// The sequence of the first event; `live` for the next new one; `-10` for the last ten. Without it,
-    /// reading begins with the first event that there is.
+    /// The sequence of the first event; `live` for the next new one; `-10` for the last ten. By default,
+    /// reading begins with the oldest retained event.
     #[param(required = false, pattern = "^(live|-?[0-9]{1,18})$")]
     from: Option<String>,
-    /// Go on with new events as they come. Without it, reading ends with the last event.
+    /// Keep streaming new events as they arrive. Without it, reading ends with the last event.
     #[param(required = false)]
     follow: Option<bool>,
-    /// The largest number of events.
+    /// The maximum number of events.
     #[param(required = false, value_type = i64, minimum = 0)]
     limit: Option<Count>,
-    /// Read only events that this stage has handled and let pass.
+    /// Read only events that this stage has handled and passed on.
     #[param(required = false)]
     after: Option<String>,
     /// Send only the data of each event, without sequence and time.
@@ -80,9 +80,9 @@ enum EventId {
 
 /// Read events
 ///
-/// Each line is an event. With `Accept: text/event-stream` they come as server-sent events, and as messages
-/// if the request asks for a WebSocket. To resume after a broken connection, name the last event in
-/// `last_event_id`; browsers do this by themselves with `Last-Event-ID`.
+/// Each line is an event. With `Accept: text/event-stream`, events are sent as server-sent events; over a
+/// WebSocket, as one message each. To resume after a broken connection, name the last event in
+/// `last_event_id`; browsers do this automatically with `Last-Event-ID`.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/events",
@@ -162,7 +162,7 @@ pub(super) async fn read(
         resume.time = resume.time.or_else(|| hosted.time_of(before));
     }
     let (media, body) = if frame == Frame::ServerSent {
-        // An event that doesn't exist yet would look like one of another pipeline.
+        // The id of an event that doesn't exist yet would look as if it came from another pipeline.
         let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
         ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
     } else {
@@ -197,8 +197,8 @@ fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {
     })
 }
 
-/// Releases of the Rust client that don't ask for NDJSON by name take nothing before an event. They reconnect
-/// when a connection is quiet.
+/// Releases of the Rust client that don't ask for NDJSON explicitly can't handle heartbeats before an event.
+/// They reconnect when a connection is idle.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
     !agent.starts_with(b"disruptor-client/") || accepts(headers, "ndjson")

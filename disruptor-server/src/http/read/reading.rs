@@ -1,4 +1,4 @@
-//! One client's way through the events of a pipeline, whatever the transport.
+//! The state of one client that reads a pipeline, independent of the transport.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::{Deletion, Hosted, Instance};
 
-/// The longest silence on a connection. Proxies close one that is idle, nginx after a minute.
+/// The maximum silence on a connection. Proxies close idle connections; nginx does so after a minute.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// What a reader gets next.
@@ -50,7 +50,7 @@ pub(super) struct Reading {
     left: u64,
     /// The last event that was written as a server-sent event.
     last: Option<(Sequence, SystemTime)>,
-    /// Comes after the events in the buffer.
+    /// The end, which is delivered after the events in the buffer.
     end: Option<End>,
     stops: watch::Receiver<bool>,
     instance: Option<Instance>,
@@ -90,7 +90,7 @@ impl Reading {
         self.stops.clone()
     }
 
-    /// Waits for the next step. Events come up to about `max_bytes`.
+    /// Waits for the next step, which has up to about `max_bytes` of events.
     pub(super) async fn next(&mut self, max_bytes: usize) -> Step {
         loop {
             if let Some(step) = self.try_next(max_bytes) {
@@ -115,11 +115,11 @@ impl Reading {
         }
     }
 
-    /// Returns the next step unless that needs a wait.
+    /// Returns the next step if it is ready without waiting.
     pub(super) fn try_next(&mut self, max_bytes: usize) -> Option<Step> {
         if self.end.is_none() {
             self.buffer.reserve(max_bytes);
-            // Filters take processor time, during which this thread serves nobody else.
+            // Filters take CPU time, during which this thread can't serve other requests.
             let filled = if self.consumer.has_filters() {
                 tokio::task::block_in_place(|| self.fill(max_bytes))
             } else {
@@ -139,7 +139,7 @@ impl Reading {
         Some(Step::Events(self.buffer.split().freeze()))
     }
 
-    /// Writes the events that are there.
+    /// Writes the available events.
     fn fill(&mut self, max_bytes: usize) -> Result<Option<End>, ConsumeError> {
         let is_server_sent = self.writer.frame() == Frame::ServerSent;
         while self.buffer.len() < max_bytes {
@@ -147,7 +147,7 @@ impl Reading {
                 return Ok(Some(End::Complete));
             }
             let Some(event) = self.consumer.try_next()? else {
-                // Without `follow`, reading ends where the stage is that it comes after.
+                // Without `follow`, reading ends at the position of the `after` stage.
                 return Ok(self.until.map(|_| End::Complete));
             };
             self.writer.write(&event, &mut self.buffer);
@@ -168,7 +168,7 @@ impl Reading {
         }
         match error {
             None => End::Closed,
-            // Only a follower may end without an error: other readers would take that for the last event.
+            // Only a follower may end without an error: other readers would assume that they have all events.
             Some(ConsumeError::Closed { .. }) if self.until.is_none() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),
@@ -176,8 +176,8 @@ impl Reading {
     }
 }
 
-/// Returns a server-sent block that only sets the id with which a browser reconnects. It is no message, so
-/// the id of each message stays its sequence.
+/// Returns an SSE block that only sets the id with which a browser reconnects. It isn't a message, so the id
+/// of each message remains its sequence.
 pub(super) fn id_block(last: LastEvent) -> String {
     format!("id: {last}\n\n")
 }

@@ -1,4 +1,4 @@
-//! Where a reader resumes, and whether that is still the pipeline that it has read.
+//! Where a reader resumes, and whether the pipeline is still the one that it was reading.
 //!
 //! A pipeline that is deleted and created again counts from 0 again. So a reader names its last event by
 //! sequence and time, which are the same on every replica and through every change of the definition. The
@@ -65,7 +65,7 @@ impl LastEvent {
         HeaderValue::try_from(self.to_string()).expect("it is ASCII")
     }
 
-    /// Refuses a reader whose last event isn't one of this pipeline.
+    /// Rejects a reader whose last event doesn't belong to this pipeline.
     pub(super) async fn verify(
         self,
         app: &Shared,
@@ -80,7 +80,7 @@ impl LastEvent {
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
         } else if let Some(leader) = Leader::find(app, name, headers).await? {
-            // This replica may only be behind the one that the reader comes from.
+            // This replica may simply lag behind the one that the reader was using.
             let request =
                 Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
             let mut request = request.expect("the name is that of a pipeline");

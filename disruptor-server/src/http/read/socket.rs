@@ -10,10 +10,10 @@ use futures_util::stream::{SplitSink, StreamExt};
 
 use super::reading::{End, Reading, Step};
 
-/// The close code for what HTTP says with 410. Codes from 4000 on belong to applications.
+/// The close code that corresponds to HTTP 410. Codes from 4000 on belong to applications.
 const GONE: u16 = 4410;
 
-/// The time that a client has to take the close frame and to confirm it.
+/// How long a client has to receive the close frame and confirm it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends each event as a message, until reading ends or the client closes the connection.
@@ -50,7 +50,7 @@ pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
 /// Returns why reading has ended, or `None` if the connection is broken.
 async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
     loop {
-        // Each event is a message of its own. Those that are there already leave together.
+        // Each event is a separate message. Those that are already available are flushed together.
         let step = match reading.try_next(1) {
             Some(step) => step,
             None => {

@@ -1,4 +1,4 @@
-//! Gives events to a program, which answers each with a line.
+//! Pipes events to a program, which responds to each with one line.
 
 mod process;
 mod reader;
@@ -31,9 +31,9 @@ struct Exec {
     writer: Writer,
     lines: BytesMut,
     events: Vec<Sequence>,
-    /// Publishes the answers.
+    /// Publishes the responses.
     deliveries: Deliveries,
-    /// The events that the program has refused.
+    /// The events that the program has rejected or failed on.
     refused: Vec<(Sequence, Outcome)>,
 }
 
@@ -93,7 +93,7 @@ impl Exec {
         }
     }
 
-    /// Gives the batch to the program, and returns its answers.
+    /// Sends the batch to the program, and returns its responses.
     fn ask(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
         let program = match &mut self.program {
             Some(program) => program,
@@ -107,7 +107,7 @@ impl Exec {
         program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
     }
 
-    /// Ends the program: whatever it still writes would be taken for the answers to the next events.
+    /// Stops the program: any further output would be mistaken for responses to the next events.
     fn end_program(&mut self, trouble: Trouble) -> Failure {
         self.program = None;
         match trouble {
@@ -121,8 +121,9 @@ impl Exec {
     }
 }
 
-/// Returns what the program says against an event. If the answer `may_be_data`, a verdict has only `reject`
-/// or `error`, with a string. Otherwise whatever is set under these keys is one, so that a gate fails closed.
+/// Returns the program's negative verdict on an event, if any. If the response `may_be_data`, it is a verdict
+/// only if its sole key is `reject` or `error`, with a string value. Otherwise any value set under these keys
+/// is a verdict, so that a gate fails closed.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
@@ -163,7 +164,7 @@ impl Handler for Exec {
         self.writer.write(event, &mut self.lines);
         self.events.push(event.sequence);
         if let Some(to) = &self.stage.to {
-            // The answer will be the data.
+            // The response will become the data.
             self.deliveries.add(to, event, Some((&[], false)));
         }
         Ok(Taken::Passed)

@@ -1,11 +1,12 @@
-//! A program that reads lines and answers each with a line.
+//! A child process that reads lines and responds to each with one line.
 //!
-//! One thread does everything: it writes and reads as the program does, so that neither waits for the other,
+//! One thread interleaves writing and reading at the program's pace, so that neither side blocks the other
 //! and nothing piles up.
 //!
-//! Only their order ties answers to lines, so one stray line would shift all later answers. Answers therefore
-//! count only once the program waits for input again, and has written no more lines than it got. Where
-//! [`Reader`] can't see that, a surplus line is still noticed, but possibly after its answers were used.
+//! Responses are matched to lines only by their order, so one stray line would shift all later responses.
+//! Responses therefore count only once the program waits for input again, and has written no more lines than
+//! it received. Where [`Reader`] can't see that, a surplus line is still noticed, but possibly after the
+//! responses were used.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -22,25 +23,25 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::reader::Reader;
 use crate::util::log;
 
-/// The most bytes that the answers to a batch may have.
+/// The maximum total size of the responses to a batch.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// The number of bytes of error messages that are remembered.
+/// The number of bytes of the program's stderr that are kept.
 const MAX_STDERR_BYTES: usize = 4 << 10;
 
-/// How long a program may take to end after its input has ended.
-const GRACE: Duration = Duration::from_secs(1);
+/// How long a program may take to exit after its input is closed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a text that isn't JSON is suspected of being a log line, where [`Reader`] can't tell.
+/// How long a line that isn't JSON is suspected of being a log line, where [`Reader`] can't tell.
 const SUSPICION: Duration = Duration::from_secs(1);
 
-/// How long to look for a [`Reader`] after the first answers, if the program was slow to start.
-const SEARCH: Duration = Duration::from_millis(100);
+/// How long to search for a [`Reader`] after the first responses, if the program was slow to start.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The variables that programs get. Others could be secrets of the server.
+/// The environment variables that programs inherit. Others could hold secrets of the server.
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
 
-/// Why a program didn't answer.
+/// Why a program didn't respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
     /// It couldn't start, or hasn't read the events, so they aren't at fault.
@@ -51,30 +52,30 @@ pub(super) enum Trouble {
     Early(String),
 }
 
-/// A program that runs. It ends when this is dropped.
+/// A running program. It is stopped when this is dropped.
 #[derive(Debug)]
 pub(super) struct Program {
     name: String,
     child: Child,
-    /// `None` after its end.
+    /// `None` once the input is closed.
     input: Option<ChildStdin>,
     output: ChildStdout,
     errors: ChildStderr,
-    /// What the program has answered, and nobody has taken.
+    /// The program's responses that haven't been consumed.
     answers: Vec<u8>,
-    /// The last bytes of its error messages.
+    /// The last bytes of its stderr.
     said: Vec<u8>,
-    /// The number of bytes that were written to it, and that number before the present lines.
+    /// The total number of bytes written to it, and that total before the current batch.
     written: (u64, u64),
     /// The thread that reads the input, if one was seen.
     reader: Option<Reader>,
     /// Whether the program may still have been starting when it got the present lines.
     may_be_starting: bool,
-    /// Whether a text that isn't JSON has proved to be an answer.
+    /// Whether a line that isn't JSON has proved to be a response.
     answers_text: bool,
 }
 
-/// What a look at a pipe has brought.
+/// The result of polling a pipe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Arrival {
     Nothing,
@@ -147,7 +148,7 @@ impl Program {
         Ok(())
     }
 
-    /// Fails if the program has written something since its last answers.
+    /// Fails if the program has written anything since its last responses.
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
         self.read()?;
         if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(true)) }
@@ -208,7 +209,7 @@ impl Program {
         Ok(())
     }
 
-    /// Writes lines, and returns the program's answers, as many. The program may take `timeout` for each.
+    /// Writes lines, and returns one response for each. The program may take `timeout` for each response.
     pub(super) fn ask(
         &mut self,
         lines: &[u8],
@@ -245,7 +246,7 @@ impl Program {
                 return Err(self.failed(&format!("its answer has more than {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
-        // A program that parses a stream of JSON may answer before it has read the last line end.
+        // A program that parses a stream of JSON may respond before it has read the last newline.
         let last_line =
             lines.len() - memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
         let has_read_all = sent == lines.len() && self.unread() < last_line as u64;
@@ -260,7 +261,7 @@ impl Program {
             self.answers_text = true;
             SUSPICION.min(timeout)
         } else if self.may_be_starting {
-            SEARCH
+            SEARCH_TIMEOUT
         } else {
             Duration::ZERO
         };
@@ -275,7 +276,7 @@ impl Program {
         Ok(answers)
     }
 
-    /// Writes what the program takes now, and returns how much that was.
+    /// Writes as much as the pipe accepts without blocking, and returns the number of bytes.
     fn write(&mut self, bytes: &[u8]) -> Result<usize, Trouble> {
         let Some(input) = &mut self.input else { return Ok(0) };
         if bytes.is_empty() {
@@ -287,7 +288,7 @@ impl Program {
                 Ok(written)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => Ok(0),
-            // Its answers may still be here. Without them, `read` finds the end.
+            // Its responses may still be in the pipe. If not, `read` finds the end of its output.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
             Err(error) => Err(self.failed(&error.to_string())),
         }
@@ -297,7 +298,7 @@ impl Program {
     fn read(&mut self) -> Result<Arrival, Trouble> {
         let mut part = [0; 64 << 10];
         if let Ok(read @ 1..) = self.errors.read(&mut part) {
-            // The server's log gets it, too. Nobody can be told if that fails.
+            // Copy it to the server's log too. There is nowhere to report a failure to do so.
             let _ = io::stderr().write_all(&part[..read]);
             self.said.extend_from_slice(&part[..read]);
             self.said.drain(..self.said.len().saturating_sub(MAX_STDERR_BYTES));
@@ -334,7 +335,7 @@ impl Program {
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
         if has_closed(&pipes[1]) && !has_closed(&pipes[0]) {
-            // A closed pipe would end each wait at once, and the program may still answer.
+            // A closed pipe would end each wait at once, and the program may still respond.
             thread::sleep(Duration::from_millis(1));
         }
         Ok(true)
@@ -344,7 +345,7 @@ impl Program {
         Trouble::Failed(format!("the program `{}` was ended: {reason}{}", self.name, self.last_words()))
     }
 
-    /// Says how the program has ended by itself.
+    /// Describes how the program exited.
     fn ended(&mut self) -> Trouble {
         let status = match self.reap() {
             Some(status) => explain(status),
@@ -365,11 +366,12 @@ impl Program {
         said.lines().rfind(|line| !line.trim().is_empty()).map_or(String::new(), |line| format!(": {line}"))
     }
 
-    /// Waits for the program's end, and ends it if it takes too long. Returns how it has ended by itself.
+    /// Waits for the program to exit, and kills it if that takes too long. Returns its status if it exited by
+    /// itself.
     fn reap(&mut self) -> Option<ExitStatus> {
-        let deadline = Instant::now() + GRACE;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
-            // It may wait for somebody who reads this.
+            // It may be blocked until its output is read.
             let _ = self.read();
             self.answers.clear();
             match self.child.try_wait() {
@@ -396,7 +398,7 @@ fn explain(status: ExitStatus) -> String {
     }
 }
 
-/// Ends the program: it gets the end of its input first.
+/// Stops the program, after closing its input.
 impl Drop for Program {
     fn drop(&mut self) {
         self.input = None;

@@ -151,7 +151,7 @@ impl Ledger {
     }
 
     fn create_directory(&self) -> io::Result<()> {
-        // The stage of a deleted pipeline may still be ending, and must not bring its directory back.
+        // The stage of a deleted pipeline may still be stopping, and must not recreate its directory.
         fs::metadata(&self.location.home)?;
         fs::create_dir_all(self.location.ledger.parent().expect("a file is in a directory"))?;
         fs::create_dir_all(self.directory())

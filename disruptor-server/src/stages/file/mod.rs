@@ -23,7 +23,7 @@ use disruptor_api::{FileStage, Secret};
 use ledger::{Ledger, Location, Stamp};
 use recovery::{Search, find_end};
 
-/// The most events that are written at a time.
+/// The maximum number of events in one write.
 const MAX_BATCH_EVENTS: usize = 1_024;
 
 impl<'a> Kind<'a> for &'a FileStage {
@@ -109,7 +109,7 @@ struct Files {
 struct Current {
     file: File,
     path: PathBuf,
-    /// The length of its whole lines.
+    /// The length of its complete lines.
     length: u64,
     /// The length that is durable.
     synced: u64,
@@ -118,7 +118,7 @@ struct Current {
 }
 
 impl Current {
-    /// Continues a file after its last whole line. Returns `None` if that line isn't an event.
+    /// Continues a file after its last complete line. Returns `None` if that line isn't an event.
     fn resume(path: PathBuf) -> io::Result<Option<Self>> {
         let file = match File::options().read(true).append(true).open(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
@@ -138,7 +138,7 @@ impl Current {
         Ok(named.is_ok_and(|it| (it.dev(), it.ino(), it.len()) == (own.dev(), own.ino(), self.length)))
     }
 
-    /// Cuts off what follows this length. It never extends a file that somebody has truncated.
+    /// Truncates the file to this length. It never extends a file that was truncated externally.
     fn cut(&self, length: u64) {
         if self.file.metadata().is_ok_and(|it| it.len() > length) {
             // If this fails, the length is wrong, and the next batch starts a new file.
@@ -171,7 +171,8 @@ impl Files {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
-    /// Whether the files have the line that ends the buffer from `start`, from before a crash or a failure.
+    /// Whether the buffer's last line, which begins at `start`, was already written before a crash or a
+    /// failure.
     fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
         let mut search = match self.search.take() {
             Some(search) if search.position < sequence => search,
@@ -202,7 +203,7 @@ impl Files {
                 none.insert(Current { file, path, length: 0, synced: 0, last: -1 })
             }
         };
-        // A full disk takes a part of the lines.
+        // A full disk may cause a partial write.
         current.file.write_all(&self.buffer).inspect_err(|_| current.cut(current.length))?;
         current.length += self.buffer.len() as u64;
         // A file that was renamed meanwhile has the lines.

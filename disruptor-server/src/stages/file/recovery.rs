@@ -55,7 +55,7 @@ impl Search {
     }
 }
 
-/// Returns the length up to which a file has whole lines, and the event of the last one.
+/// Returns the length up to which a file has complete lines, and the event of the last one.
 pub(super) fn find_end(file: &File) -> io::Result<(u64, Option<Stamp>)> {
     let end = line_start(file, file.metadata()?.len())?;
     let start = line_start(file, end.saturating_sub(1))?;

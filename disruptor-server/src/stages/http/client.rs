@@ -16,10 +16,11 @@ use crate::stages::Permissions;
 use crate::stages::targets::Origin;
 use crate::util::lock;
 
-/// The most of a response's body that is read. Its connection can be reused only if that is all of it.
+/// The maximum number of bytes read from a response's body. The connection can be reused only if the whole
+/// body was read.
 const MAX_BODY_BYTES: u64 = 1 << 20;
 
-/// How long that may take. The status has decided about the events already.
+/// The timeout for reading the body. The status code has already decided the outcome of the events.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a connection has to stay open to show that the target is up. A TCP proxy without a backend, such
@@ -89,7 +90,7 @@ impl Client {
                 state.verifies = false;
                 Ok(response.map(|body| {
                     let mut bytes = Vec::new();
-                    // A body that breaks off costs only the connection.
+                    // A truncated body costs only the connection.
                     let _ = body.into_reader().take(MAX_BODY_BYTES).read_to_end(&mut bytes);
                     bytes
                 }))

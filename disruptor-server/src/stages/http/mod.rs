@@ -145,7 +145,7 @@ impl Webhook {
     }
 }
 
-/// Returns what follows from a response that isn't a success.
+/// Returns the failure that an unsuccessful response maps to.
 fn refusal(response: &Response<Vec<u8>>) -> Failure {
     let (status, delay) = (response.status(), retry_after(response.headers()));
     let body: String =

@@ -32,9 +32,9 @@ struct Nats {
     permissions: Arc<Permissions>,
     /// The pipeline and the stage.
     source: String,
-    /// The subjects of JetStream's acknowledgements are this and a number.
+    /// The prefix of the reply subjects for JetStream's acks. A number follows it.
     inbox: String,
-    /// The next such number.
+    /// The number for the next reply subject.
     requests: u64,
     messages: Vec<Message>,
     /// The events of failed batches that JetStream has stored. Retries can outlast its duplicate window.
@@ -49,7 +49,7 @@ struct Message {
     data: Vec<u8>,
 }
 
-/// JetStream's reply to a message. A refusal names the stream too, so it is tried first.
+/// JetStream's reply to a message. An error reply names the stream too, so that variant is tried first.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Ack {
