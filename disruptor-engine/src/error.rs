@@ -79,7 +79,7 @@ pub enum Error {
     Config(#[from] crate::config::ConfigError),
     /// A flame graph can't be recorded.
     #[cfg(feature = "profile")]
-    #[error("cannot record a profile: {reason}; wait until another one has ended")]
+    #[error("cannot record a profile: {reason}; wait until the current profile has finished")]
     Profile {
         /// What went wrong.
         reason: String,
@@ -106,7 +106,7 @@ pub enum PublishError {
         reason: String,
     },
     /// The stream is a standby replica.
-    #[error("this stream is a standby: publish to the one that leads")]
+    #[error("this stream is a standby: publish to the leader")]
     Standby,
     /// The stream was closed.
     #[error("the stream is closed: open it again to publish")]
@@ -129,9 +129,7 @@ pub enum PublishError {
         reason: String,
     },
     /// The engine is in memory, where messages have no envelope.
-    #[error(
-        "an engine in memory has no ids, timers or other fields of an envelope: use `EngineBuilder::durable`"
-    )]
+    #[error("an in-memory engine has no ids, timers or other envelope fields: use `EngineBuilder::durable`")]
     InMemory,
     /// A string in the envelope is too long.
     #[error("the message's {field} has {bytes} bytes: shorten it to at most {most}")]
@@ -174,7 +172,7 @@ pub enum ControlError {
         known: Vec<String>,
     },
     /// The agent runs in memory, and has downstream agents.
-    #[error("agent `{agent}` can't end before `{later}`, which comes after it: drain `{later}` first")]
+    #[error("agent `{agent}` can't stop before its downstream agent `{later}`: drain `{later}` first")]
     HasLater {
         /// The agent.
         agent: String,
@@ -194,7 +192,7 @@ pub enum ControlError {
 
 /// Why an engine hasn't stopped in time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("still handling a message: {}; wait longer, or end the process", agents.join(", "))]
+#[error("still handling a message: {}; wait longer, or exit the process", agents.join(", "))]
 pub struct StopError {
     /// The names of the agents that are still busy.
     pub agents: Vec<String>,

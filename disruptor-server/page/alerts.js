@@ -6,8 +6,8 @@ import { find, make, setText } from "./dom.js";
 /** @import { Alert, PipelineStatus } from "./api.js" */
 /** @typedef {{item: HTMLElement, show: (alert: Alert) => void}} Row */
 
-/** The number of alerts that the page shows unless somebody asks for all. */
-const MOST = 5;
+/** The number of alerts that the page shows unless the user expands the list. */
+const MAX_ALERTS = 5;
 
 const section = find("alerts", HTMLElement);
 const title = find("alerts-title", HTMLElement);
@@ -55,7 +55,7 @@ export function label(alert) {
 }
 
 /**
- * Returns what tells an alert from the others. A pipeline or the cluster can have several warnings at a time.
+ * Returns a key that identifies an alert. A pipeline or the cluster can have several warnings at a time.
  * @param {Alert} alert
  */
 function key({ level, kind, pipeline, stage, text }) {
@@ -102,7 +102,7 @@ function makeRow({ level, kind, pipeline = "" }) {
 
 function show() {
   const own = opened ? known.filter(({ pipeline }) => !pipeline || pipeline === opened) : known;
-  const shown = showsAll || own.length <= MOST + 1 ? own : own.slice(0, MOST);
+  const shown = showsAll || own.length <= MAX_ALERTS + 1 ? own : own.slice(0, MAX_ALERTS);
   section.hidden = own.length === 0 && known.length === 0;
   const others = known.length - own.length;
   title.hidden = own.length === 0;
@@ -120,7 +120,7 @@ function show() {
     row.show(alert);
     return row.item;
   });
-  // What stays isn't moved, so that it keeps the focus.
+  // Unchanged elements aren't moved, so that they keep the focus.
   if (items.some((item, index) => item !== list.children[index]) || items.length !== list.children.length) {
     list.replaceChildren(...items);
   }
@@ -138,7 +138,7 @@ export function updateAlerts({ alerts, pipelines }, pipeline) {
   const now = new Set(alerts.map(key));
   rows.forEach((_, name) => now.has(name) || rows.delete(name));
   if (added.length > 0) {
-    // Screen readers say this once, and not each change of a figure.
+    // Screen readers announce this once, rather than on every change of a number.
     news.textContent = added.map((alert) => `${alert.pipeline ?? "The server"}: ${label(alert)}`).join("; ");
   }
   [known, opened] = [alerts, pipeline];

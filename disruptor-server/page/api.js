@@ -1,4 +1,4 @@
-// Requests to the server. `GET /api/v1/openapi.json` describes the answers.
+// Requests to the server. `GET /api/v1/openapi.json` describes the responses.
 
 /**
  * @typedef {object} StageStatus
@@ -17,7 +17,7 @@
  *
  * @typedef {object} PipelineStatus
  * @property {string} name
- * @property {"agents" | "monitor"} [source] What runs it, unless the server does.
+ * @property {"agents" | "monitor"} [source] What runs it, if not the server itself.
  * @property {"running" | "stopped" | "unavailable"} state
  * @property {number} events
  * @property {string | null} [problem]
@@ -73,7 +73,7 @@
  * @property {number} copies
  * @property {number} lag
  *
- * A replicated pipeline, as the server that answers sees it.
+ * A replicated pipeline, as the responding server sees it.
  * @typedef {object} Copy
  * @property {string} name
  * @property {string | null} [leader]
@@ -95,7 +95,7 @@ const TOKEN = "disruptor-token";
 /** Where the server's paths begin. A proxy may serve them under a path of its own. */
 const ROOT = new URL("..", import.meta.url);
 
-/** An answer that says no, with the remedy. */
+/** An error response, with a hint. */
 export class Refused extends Error {
   /**
    * @param {number} status
@@ -109,7 +109,7 @@ export class Refused extends Error {
 }
 
 /**
- * Returns the error of a response, or of a line with which the server ends one.
+ * Returns the error of a response, or of the error line that ends a streamed response.
  * @param {number} status
  * @param {string} text
  */
@@ -119,7 +119,7 @@ export function refusal(status, text) {
   try {
     problem = JSON.parse(text) ?? {};
   } catch {
-    // A proxy has answered in its own words.
+    // The body isn't JSON, so it comes from a proxy.
   }
   const detail = problem.detail ?? `the response has the status ${status}`;
   return new Refused(Number(problem.status) || status, detail, problem.help ?? "");
@@ -143,7 +143,7 @@ export function keepToken(token) {
 }
 
 /**
- * Sends a request, and throws if the server refuses it.
+ * Sends a request, and throws if the server rejects it.
  * @param {string} path
  * @param {RequestInit} [init]
  */
@@ -165,7 +165,7 @@ export async function request(path, init = {}) {
 }
 
 /**
- * Returns the address of a pipeline.
+ * Returns the URL path of a pipeline.
  * @param {string} pipeline
  */
 export function address(pipeline) {
@@ -173,7 +173,7 @@ export function address(pipeline) {
 }
 
 /**
- * Reads an answer in JSON.
+ * Reads a JSON response.
  * @param {string} path
  */
 async function read(path) {
@@ -224,7 +224,7 @@ export function readPipelineHistory(pipeline, span, points) {
 }
 
 /**
- * Publishes or sends again.
+ * Publishes events, or resends a dead letter.
  * @param {string} path
  * @param {string} body
  * @param {Record<string, string>} headers
@@ -236,7 +236,7 @@ export async function publish(path, body, headers) {
 }
 
 /**
- * Splits an answer into lines, and returns them as they come.
+ * Splits a response into lines, and yields them as they arrive.
  * @param {Response} response
  * @returns {AsyncGenerator<string[]>}
  */
@@ -248,7 +248,7 @@ export async function* lines(response) {
   for (;;) {
     const { done, value } = (await reader?.read()) ?? { done: true, value: undefined };
     if (done) {
-      return; // The server ends each line, so that a rest is half an event.
+      return; // The server terminates every line, so a remainder is a truncated event.
     }
     const text = decoder.decode(value, { stream: true });
     const end = text.lastIndexOf("\n");
@@ -263,12 +263,12 @@ export async function* lines(response) {
 }
 
 /**
- * Takes an event apart. Its data stays as it was written: JavaScript would round large numbers.
+ * Splits an event into its fields. Its data stays as it was written: JavaScript would round large numbers.
  * @param {string} event
  * @returns {{head: Head, data: string}}
  */
 export function takeApart(event) {
-  // The server writes the data last. Texts before it have `\"` for a quote, so this finds the field itself.
+  // The server writes the data last. Earlier strings escape their quotes, so this finds the field itself.
   const field = ',"data":';
   const at = event.indexOf(field);
   return { head: JSON.parse(`${event.slice(0, at)}}`), data: event.slice(at + field.length, -1) };

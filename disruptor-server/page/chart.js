@@ -1,4 +1,4 @@
-// Lines over time, as a chart and as a small picture in a table.
+// Lines over time, as a chart and as a sparkline in a table.
 
 import { count, moment } from "./figures.js";
 import { draw, make, setText } from "./dom.js";
@@ -49,7 +49,7 @@ function roundUp(number) {
   return ([1, 2, 5].find((factor) => factor * unit >= number * 0.9999) ?? 10) * unit;
 }
 
-/** Draws a line without axes, for those who see it. The number beside it says the rest. */
+/** Draws a sparkline. It is decorative: the number beside it carries the information. */
 export function makeSparkline() {
   const path = draw("path");
   const svg = draw("svg", { viewBox: "-2 -2 104 24", class: "sparkline", "aria-hidden": "true" }, path);
@@ -76,7 +76,7 @@ export function makeChart(title, write = count) {
   const cursor = draw("line", { class: "cursor", y1: ABOVE, y2: HEIGHT - BELOW });
   /** @type {Data | undefined} */
   let data;
-  /** The step that the reader looks at, or nothing for the last one. @type {number | undefined} */
+  /** The step that the user points at, or undefined for the last one. @type {number | undefined} */
   let at;
   let width = 0;
 

@@ -7,12 +7,12 @@ import { count, duration, moment } from "./figures.js";
 
 /** @import { PipelineHistory, StageHistory, Values } from "./api.js" */
 
-/** The time between two reads, in milliseconds: the server adds a point as often. */
+/** The time between two reads, in milliseconds: the server adds points at the same rate. */
 const PAUSE = 10_000;
 /** The number of rows of the table. */
 const ROWS = 12;
 
-/** The name of publishing among the stages. */
+/** The label under which publishing appears among the stages. */
 export const JOURNAL = "journal";
 
 const status = find("charts-status", HTMLElement);

@@ -40,7 +40,7 @@ function memberRow({ name, url, state, since, leads, copies, lag, version }) {
 /** @param {Copy} copy */
 function copyRow({ name, leader, url, role, copies, voters, problem, warning }) {
   const others = copies.filter((copy) => copy.role === "standby");
-  const lead = make("button", { type: "button" }, "Lead it here");
+  const lead = make("button", { type: "button" }, "Make this server the leader");
   lead.hidden = role === "leader";
   lead.addEventListener("click", () => {
     void act(lead, status, async () => {
@@ -65,7 +65,7 @@ function copyRow({ name, leader, url, role, copies, voters, problem, warning }) 
 }
 
 /**
- * Shows other rows in a table, if there are others. The focus stays in the row with the same name.
+ * Replaces the rows of a table if they have changed. The focus stays in the row with the same name.
  * @param {HTMLTableSectionElement} table
  * @param {unknown} data What the rows show.
  * @param {() => HTMLElement[]} makeRows
@@ -88,7 +88,7 @@ function replaceRows(table, data, makeRows) {
 
 /** @param {Cluster | undefined} cluster */
 function update(cluster) {
-  const node = cluster ? `as ${cluster.node} sees it` : "This server belongs to no cluster.";
+  const node = cluster ? `as ${cluster.node} sees it` : "This server isn't part of a cluster.";
   setText(find("cluster-node", HTMLElement), node);
   if (cluster) {
     replaceRows(members, cluster.members, () => cluster.members.map(memberRow));

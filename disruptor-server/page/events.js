@@ -5,10 +5,10 @@ import { find, make, setText } from "./dom.js";
 import { count } from "./figures.js";
 import { fillPublish } from "./publish.js";
 
-/** The most events that the page keeps. */
-const MOST = 500;
-/** The most characters that it shows of one. */
-const LONGEST = 100_000;
+/** The maximum number of events that the page keeps. */
+const MAX_EVENTS = 500;
+/** The maximum number of characters shown for one event. */
+const MAX_CHARS = 100_000;
 
 const list = find("events", HTMLOListElement);
 const status = find("events-status", HTMLElement);
@@ -26,7 +26,7 @@ let last = -1;
 let problem = "";
 let name = "";
 let reading = new AbortController();
-/** @type {(() => void) | undefined} Goes on after a pause. */
+/** @type {(() => void) | undefined} Resumes after a pause. */
 let resume;
 /** @type {Promise<void> | undefined} */
 let paused;
@@ -37,7 +37,7 @@ const matches = (line) => line.toLowerCase().includes(filter.value.toLowerCase()
 /** @param {string} line */
 function row(line) {
   const { head, data } = takeApart(line);
-  const rest = data.length > LONGEST ? `… (${count(data.length)} characters)` : "";
+  const rest = data.length > MAX_CHARS ? `… (${count(data.length)} characters)` : "";
   const about = [head.kind, head.key].filter((part) => part).join(" ");
   const summary = make(
     "summary",
@@ -52,7 +52,7 @@ function row(line) {
     const again = make("button", { type: "button" }, "Publish again…");
     again.addEventListener("click", () => fillPublish(head, data));
     const about = line.slice(1, line.indexOf(',"data":'));
-    details.append(make("pre", {}, `${about}\n\n${data.slice(0, LONGEST)}${rest}`), again);
+    details.append(make("pre", {}, `${about}\n\n${data.slice(0, MAX_CHARS)}${rest}`), again);
   };
   details.addEventListener("toggle", open, { once: true });
   return make("li", {}, details);
@@ -60,12 +60,12 @@ function row(line) {
 
 function refresh() {
   const isAtEnd = list.scrollTop + list.clientHeight >= list.scrollHeight - 8;
-  const added = coming.slice(-MOST).map((line) => ({ row: row(line), line: line.slice(0, LONGEST) }));
+  const added = coming.slice(-MAX_EVENTS).map((line) => ({ row: row(line), line: line.slice(0, MAX_CHARS) }));
   coming = [];
   if (added.length > 0) {
     list.append(...added.map((event) => event.row));
     shown.push(...added);
-    shown.splice(0, shown.length - MOST).forEach((event) => event.row.remove());
+    shown.splice(0, shown.length - MAX_EVENTS).forEach((event) => event.row.remove());
     if (isAtEnd) {
       list.scrollTop = list.scrollHeight;
     }
@@ -88,7 +88,7 @@ function setPause(on) {
 }
 
 /**
- * Returns the sequence of the first event at or after a time, by halving the range that it can be in.
+ * Returns the sequence of the first event at or after a time, by binary search.
  * @param {string} pipeline
  * @param {number} time
  * @param {AbortSignal} signal
@@ -109,7 +109,7 @@ async function findTime(pipeline, time, signal) {
 }
 
 /**
- * Reads what somebody has typed: a sequence, `-50` for the last 50, or a time such as `02:13`. Returns a time
+ * Parses the user's input: a sequence, `-50` for the last 50, or a time such as `02:13`. Returns a time
  * as a number.
  * @param {string} text
  * @returns {string | number}
@@ -124,21 +124,21 @@ function readStart(text) {
     : text.replace(" ", "T");
   const time = Date.parse(day.endsWith("Z") ? day : `${day}Z`);
   if (Number.isNaN(time)) {
-    throw new Error(`“${text}” is no sequence and no time: write 41, -100, 02:13 or 2026-12-20 02:13`);
+    throw new Error(`“${text}” is not a sequence or a time: use 41, -100, 02:13 or 2026-12-20 02:13`);
   }
-  // What would be later today was yesterday.
+  // A time of day in the future means yesterday.
   return time > Date.now() && day.startsWith(now.slice(0, 10)) ? time - 86_400_000 : time;
 }
 
 /**
- * Reads until somebody asks for something else. A broken connection is opened again.
+ * Reads until it is aborted, and reconnects if the connection breaks.
  * @param {string} pipeline
  * @param {string} from
  * @param {AbortSignal} signal
  */
 async function follow(pipeline, from, signal) {
   const behind = after.value;
-  // Somebody who names a place wants to see what comes there, so the page stops when it is full.
+  // A user who chose a start position wants to see those events, so pause when the page is full.
   const stops = !from.startsWith("-") && from !== "";
   let next = "";
   // The last event, by which the server notices that the pipeline was replaced.
@@ -181,12 +181,12 @@ async function follow(pipeline, from, signal) {
             coming.push(line);
             news += 1;
           }
-          if (stops && news === MOST) {
+          if (stops && news === MAX_EVENTS) {
             news = 0;
             setPause(true);
           }
         }
-        coming = coming.slice(-MOST);
+        coming = coming.slice(-MAX_EVENTS);
       }
     } catch (error) {
       if (signal.aborted) {
@@ -209,7 +209,7 @@ export function closeEvents() {
 }
 
 /**
- * Offers to read what these stages have let pass.
+ * Offers to show the events that have passed each of these stages.
  * @param {string[]} stages
  */
 export function setStages(stages) {

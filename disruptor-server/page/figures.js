@@ -1,10 +1,10 @@
-// Numbers and times as texts. Times are in UTC, as in logs.
+// Formats numbers and times. Times are in UTC, as in logs.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
 /**
- * Writes a number, a large one in short.
+ * Formats a number, abbreviating large ones.
  * @param {number | null | undefined} number
  */
 export function count(number) {
@@ -50,7 +50,7 @@ export function moment(time) {
   return text.startsWith(today) ? text.slice(11, 16) : `${text.slice(0, 10)} ${text.slice(11, 16)}`;
 }
 
-/** Turns counters into rates: the growth between the last two looks at them. */
+/** Turns counters into rates: the increase between the last two samples. */
 export class Rates {
   /** @type {Map<string, {time: number, total: number, rate: number | undefined}>} */
   #last = new Map();

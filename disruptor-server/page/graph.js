@@ -1,4 +1,4 @@
-// Draws the stages of a pipeline with their figures.
+// Draws the stages of a pipeline with their metrics.
 
 import { draw, setText } from "./dom.js";
 import { count, duration } from "./figures.js";
@@ -43,7 +43,7 @@ function steps(topology) {
 }
 
 /**
- * Draws a stage, and returns a function that shows its figures.
+ * Draws a stage, and returns a function that shows its metrics.
  * @param {string} name
  * @param {string} kind
  * @param {number} x
@@ -112,7 +112,7 @@ export function drawGraph(topology, downwards, select) {
   const all = [...places.values()];
   const width = Math.max(...all.map(({ x }) => x)) + WIDTH + 2;
   const height = Math.max(...all.map(({ y }) => y)) + HEIGHT + 2;
-  // The table has the same figures for those who don't see the drawing.
+  // The table has the same metrics for screen readers.
   const svg = draw(
     "svg",
     { width, height, role: "img", "aria-label": topology.flow },

@@ -1,4 +1,4 @@
-// Dead letters: read them, edit them, and send them again. Those that somebody has dealt with disappear.
+// Dead letters: read them, edit them, and send them again. Settled ones disappear.
 
 import { address, lines, publish, request, takeApart } from "./api.js";
 import { act, find, make, setText } from "./dom.js";
@@ -6,7 +6,7 @@ import { count } from "./figures.js";
 
 /** The number of dead letters that the page reads at a time. */
 const PAGE = 10;
-/** The number that it reads to deal with all. */
+/** The page size for settling all of them. */
 const BATCH = 100;
 
 const list = find("dead", HTMLUListElement);
@@ -70,7 +70,7 @@ const send = (pipeline, number, body = "") =>
 const dismiss = (pipeline, number) => request(`${address(pipeline)}/dead/${number}`, { method: "DELETE" });
 
 /**
- * Takes a letter off the list, and goes on with the next one.
+ * Removes a dead letter from the list, and moves on to the next one.
  * @param {HTMLElement} item
  */
 function remove(item) {
@@ -91,7 +91,7 @@ function row(pipeline, line) {
   const { head, data } = takeApart(event);
   const text = make("textarea", { rows: "4", spellcheck: "false", "aria-label": "The event's data as JSON" });
   text.value = data;
-  // Browsers change line ends, so this is compared, not the data.
+  // Browsers normalize line breaks, so compare with this rather than the original data.
   const original = text.value;
   text.readOnly = data.startsWith('{"base64":');
   const own = make("p", { role: "status" });
@@ -121,7 +121,7 @@ function row(pipeline, line) {
     void act(drop, own, async () => {
       await dismiss(pipeline, letter.number);
       remove(item);
-      setText(result, `Event ${head.sequence} was dismissed. “Also those that are done” shows it.`);
+      setText(result, `Event ${head.sequence} was dismissed. “Include settled” shows it.`);
       return "";
     });
   });
@@ -161,7 +161,7 @@ async function readNewest(pipeline, from) {
 }
 
 /**
- * Reads the letters, and shows why that fails. A later call makes an earlier one void.
+ * Reads the dead letters, and shows any error. A later call supersedes an earlier one.
  * @param {boolean} adds
  */
 async function refresh(adds) {
@@ -223,7 +223,7 @@ export function openLetters(pipeline) {
 }
 
 /**
- * Reads the letters again if there are others, unless somebody works on one.
+ * Reloads the dead letters if they have changed, unless the user is editing one.
  * @param {number} open
  * @param {number} failed
  */
@@ -243,7 +243,7 @@ export function updateLetters(open, failed) {
   const isFirst = state === "";
   state = now;
   if (!isFirst && (list.contains(document.activeElement) || list.querySelector("details[open]"))) {
-    setText(status, "The list has changed. Refresh shows that, and drops your changes.");
+    setText(status, "The list has changed. Refresh to update it; your edits will be lost.");
   } else {
     void refresh(false);
   }

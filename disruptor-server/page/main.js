@@ -10,14 +10,14 @@ import { pipeline } from "./pipeline.js";
 
 /** @import { Alert, Cluster, PipelineStatus } from "./api.js" */
 /**
- * What the server has said last.
+ * The server's latest response.
  * @typedef {object} State
  * @property {PipelineStatus[]} pipelines
  * @property {Alert[]} alerts
  * @property {Rates} rates
  * @property {Cluster | undefined} cluster
  *
- * A part of the page with an address of its own.
+ * A part of the page with its own URL.
  * @typedef {object} View
  * @property {string} id Its element in index.html.
  * @property {(...names: string[]) => string} title
@@ -33,9 +33,9 @@ const VIEWS = new Map([
   ["cluster", cluster],
 ]);
 
-/** The time between two looks at the server, in milliseconds. */
+/** The polling interval, in milliseconds. */
 const PAUSE = 2000;
-/** The same while nobody sees the page. */
+/** The polling interval while the page is hidden. */
 const LONG_PAUSE = 10_000;
 
 const rates = new Rates();
@@ -91,9 +91,9 @@ async function refresh() {
     const isRefused = error instanceof Refused;
     offline.hidden = isRefused && error.status === 401;
     document.body.classList.toggle("old", !isRefused);
-    const help = "See whether it runs: systemctl status disruptor. The page tries again by itself.";
+    const help = "Check that it is running: systemctl status disruptor. The page keeps retrying.";
     const silent = state
-      ? `The server hasn't answered since ${moment(answered)}. The figures are from then.`
+      ? `The server hasn't answered since ${moment(answered)}. The data is from then.`
       : "The server doesn't answer.";
     setText(offline, isRefused ? reason : `${silent} ${help}`);
   }

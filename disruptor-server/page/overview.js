@@ -16,7 +16,7 @@ const PAUSE = 30_000;
 /** The number of points in the small charts. */
 const POINTS = 60;
 
-/** What runs a pipeline, unless the server does. */
+/** Labels for the sources of embedded pipelines. */
 const SOURCES = { agents: "(agents)", monitor: "(disruptor!)" };
 
 const body = find("pipelines", HTMLTableSectionElement);
@@ -109,7 +109,7 @@ function updateRow({ name, source, state, stages }, alerts, rate, leader) {
   });
   // The worst alert comes first.
   const alert = alerts.find((alert) => alert.pipeline === name);
-  setText(shown.state, alert ? label(alert) : leader ? `copy, led by ${leader}` : state);
+  setText(shown.state, alert ? label(alert) : leader ? `standby, led by ${leader}` : state);
   shown.state.className = `state ${alert?.level ?? "well"}`;
   setText(shown.source, source ? ` ${SOURCES[source]}` : "");
   setText(shown.rate, count(rate));

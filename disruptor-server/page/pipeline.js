@@ -1,4 +1,4 @@
-// One pipeline: its stages with their figures, and all that belongs to it.
+// One pipeline: its stages with their metrics, and all that belongs to it.
 
 import { label } from "./alerts.js";
 import { address, readTopology, request } from "./api.js";
@@ -33,15 +33,15 @@ const MARKS = {
   dead_letters: "events failed",
 };
 
-/** The name of publishing in a pipeline of the embedding program, which may have a stage `journal`. */
+/** The label for publishing in a pipeline of the embedding program, which may have a stage `journal`. */
 const PUBLISHED = "(published)";
 
 let name = "";
-/** The name of publishing among the stages. */
+/** The label under which publishing appears among the stages. */
 let entry = JOURNAL;
 /** Where reading events starts, until the pipeline is known to have any. @type {string | undefined} */
 let unread;
-/** The stage that the charts have in front, or nothing before the first figures. */
+/** The stage that the charts have in front, or nothing before the first metrics. */
 let selected = "";
 /** The names of all stages but the journal, when they are known. @type {string[] | undefined} */
 let stages;
@@ -49,7 +49,7 @@ let stages;
 let topology;
 /** @type {ReturnType<typeof drawGraph> | undefined} */
 let drawing;
-/** Fills in the latest figures. */
+/** Fills in the latest metrics. */
 let showAgain = () => {};
 
 function redraw() {
@@ -143,7 +143,7 @@ function close() {
 }
 
 /**
- * Returns the stage that needs a look first.
+ * Returns the stage that most needs attention.
  * @param {PipelineStatus} pipeline
  * @param {Alert[]} alerts
  */
@@ -167,7 +167,7 @@ function showCopy(copy) {
     notice.dataset.shown = shown;
     const link = leader ? linkTo(leader, copy.url, copy.name) : "No server";
     notice.replaceChildren(
-      "This is a copy. ",
+      "This is a standby replica. ",
       link,
       " leads the pipeline: see its stages there.",
     );
@@ -183,7 +183,7 @@ function update({ pipelines, alerts, rates, cluster }) {
   const [worst] = own;
   const copy = cluster?.pipelines.find((copy) => copy.name === name && copy.role === "standby");
   showCopy(copy);
-  const usual = copy ? "copy" : (pipeline?.state ?? "There is no such pipeline.");
+  const usual = copy ? "standby" : (pipeline?.state ?? "There is no such pipeline.");
   setText(state, worst ? label(worst) : usual);
   state.className = `state ${worst?.level ?? (pipeline ? "well" : "critical")}`;
   if (!pipeline) {
@@ -245,7 +245,7 @@ function showFigures(pipeline, alerts, rates) {
   pipeline.stages.forEach((stage, index) => {
     const speed = rates.get(`${pipeline.name}/${stage.name}`);
     const alert = alerts.find((alert) => alert.stage === stage.name);
-    // The event at which the stage stays is at least as late.
+    // The latency is at least the time spent on the current event.
     const late = alert?.event === undefined ? stage.latency : (Date.now() - Date.parse(alert.since)) / 1000;
     drawing?.update(stage.name, {
       rate: speed,
@@ -309,6 +309,6 @@ toggle.addEventListener("click", () => {
   const action = toggle.textContent?.startsWith("Start") ? "start" : "stop";
   void act(toggle, find("toggle-status", HTMLElement), async () => {
     await request(`${address(name)}/${action}`, { method: "POST" });
-    return action === "start" ? "They run." : "They have stopped. Events are still taken, and wait.";
+    return action === "start" ? "They are running." : "They have stopped. New events queue up.";
   });
 });

@@ -12,7 +12,7 @@ const kind = find("publish-kind", HTMLInputElement);
 const status = find("publish-status", HTMLElement);
 
 let name = "";
-/** Makes it safe to press the button again after a failure: the server knows the request by this name. */
+/** The idempotency key, which makes it safe to press the button again after a failure. */
 let attempt = "";
 
 /**
@@ -46,7 +46,7 @@ async function publishByHand() {
       query.set(part, value);
     }
   }
-  // With this type, the server takes JSON and other texts, as from `curl -d`.
+  // With this type, the server takes JSON and plain text, as from `curl -d`.
   const headers = { "Content-Type": "application/x-www-form-urlencoded", "Idempotency-Key": attempt };
   const { sequence, events, hint } = await publish(`${address(name)}/events?${query}`, data.value, headers);
   attempt = "";

@@ -49,7 +49,7 @@ pub enum Error {
     #[error("cannot join the cluster: {0}")]
     Cluster(String),
     /// Spans can't be sent to the collector.
-    #[error("cannot send traces to {collector}: {reason}; write an address such as http://127.0.0.1:4318")]
+    #[error("cannot send traces to {collector}: {reason}; use a URL such as http://127.0.0.1:4318")]
     Traces {
         /// The collector's URL.
         collector: String,

@@ -159,7 +159,7 @@ fn encode(sequence: Sequence, outcome: &Outcome) -> Vec<u8> {
         Outcome::Rejected(reason) => (REJECTED, reason),
         Outcome::Dead(reason) => (DEAD, reason),
         Outcome::Handled | Outcome::Withheld { .. } => {
-            unreachable!("they aren't exceptions of this consumer")
+            unreachable!("the replicated outcomes aren't valid for this consumer")
         }
     };
     frame(sequence, kind, reason.as_bytes())

@@ -54,7 +54,8 @@ impl Replica {
     pub fn append(&mut self, batch: &Batch) -> Result<(), PublishError> {
         let first = batch.first();
         if first != self.next {
-            let reason = format!("event {first} was to be copied, and the next one is {}", self.next);
+            let reason =
+                format!("event {first} was to be replicated, but the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
         self.ring.publish(batch.bytes(), batch.ends(), true).map_err(|error| match error {

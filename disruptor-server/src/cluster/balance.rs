@@ -114,7 +114,9 @@ impl Balancer {
                 replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
                 drop(replicas);
                 let (name, leader) = (seat.name, seat.leader);
-                log(format_args!("pipeline `{name}`: asks `{leader}` to hand over, to spread the leaders"));
+                log(format_args!(
+                    "pipeline `{name}`: asking `{leader}` to hand over, to balance the leaders"
+                ));
             }
         }
     }

@@ -115,7 +115,7 @@ impl Tombstones {
         let all: BTreeSet<_> = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             text => serde_json::from_slice(&text?).map_err(|error| {
-                let hint = "remove the file, and the server gets it from the cluster again";
+                let hint = "remove the file; the server will restore it from the cluster";
                 io::Error::other(format!("{TOMBSTONES}: {error}; {hint}"))
             })?,
         };

@@ -184,7 +184,7 @@ impl Cluster {
         if self.ensure_running().is_ok() && self.problem() != problem {
             log(format_args!(
                 "cluster: {}",
-                problem.as_deref().unwrap_or("the list of pipelines works again")
+                problem.as_deref().unwrap_or("the pipeline list is available again")
             ));
             lock(&self.state).problem = problem;
         }
@@ -375,7 +375,7 @@ fn unopened(has_id: bool) -> Problem {
     if has_id {
         Problem::new("its replica isn't open yet").help("try again")
     } else {
-        Problem::new("its directory doesn't say which pipeline of the cluster it is")
+        Problem::new("its directory lacks the id of its pipeline in the cluster")
             .help("create the pipeline again with the definition in its `pipeline.json`")
     }
 }

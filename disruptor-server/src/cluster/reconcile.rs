@@ -84,7 +84,9 @@ impl Cluster {
             }
         }
         let text = format!("the list in NATS doesn't keep the entry of the pipeline `{name}`");
-        Err(Refusal::Later(Problem::new(text).help("see that most NATS servers run, and try again")))
+        Err(Refusal::Later(
+            Problem::new(text).help("check that a majority of the NATS servers are running, and retry"),
+        ))
     }
 
     fn step(&self, name: &str, slot: &Slot, list: &List) -> Step {
@@ -150,7 +152,7 @@ impl Cluster {
         }
         let listed = slot.listing();
         if listed.is_none_or(|it| (it.id, &it.definition) != (listing.id, &listing.definition)) {
-            log(format_args!("pipeline `{name}`: wrote it from this disk into the list in NATS"));
+            log(format_args!("pipeline `{name}`: restored its entry in NATS from this server's disk"));
         }
         if let Some(empty) = listed.filter(|listed| listed.id != listing.id) {
             lock(&self.state).unused_logs.insert((name.to_owned(), empty.id));
@@ -270,7 +272,7 @@ impl Cluster {
             })?;
             log(format_args!(
                 "pipeline `{name}`: the list in NATS has another pipeline under this name, or a deletion \
-                 that may be another one's; the replica is now in {}",
+                 that may refer to another pipeline; the replica is now in {}",
                 moved.display()
             ));
         }

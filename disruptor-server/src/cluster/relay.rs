@@ -41,7 +41,7 @@ pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
 impl Relay for Weak<Cluster> {
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let retry = |reason: String| InletError::Remote { reason, is_lasting: false };
-        let cluster = self.upgrade().ok_or_else(|| retry("the server stops".to_owned()))?;
+        let cluster = self.upgrade().ok_or_else(|| retry("the server is stopping".to_owned()))?;
         let leader = cluster.status(pipeline).and_then(|status| status.leader);
         let leader = leader.ok_or_else(|| retry("no server leads it now".to_owned()))?;
         let mut last = -1;
@@ -50,8 +50,9 @@ impl Relay for Weak<Cluster> {
             let response = response.map_err(|error| retry(error.to_string()))?.ok_or_else(|| {
                 retry(format!("its leader `{leader}` is down, or has an older version that must be upgraded"))
             })?;
-            let response: Response = postcard::from_bytes(&response)
-                .map_err(|error| retry(format!("the response of its leader `{leader}` is wrong: {error}")))?;
+            let response: Response = postcard::from_bytes(&response).map_err(|error| {
+                retry(format!("the response of its leader `{leader}` is invalid: {error}"))
+            })?;
             last = response.map_err(|(reason, is_lasting)| InletError::Remote {
                 reason: format!("at its leader `{leader}`: {reason}"),
                 is_lasting,

@@ -86,7 +86,8 @@ impl Cluster {
             None => return Ok(()),
         };
         let text = format!("`{holder}` has a pipeline `{name}` that the list in NATS doesn't have now");
-        let help = "try again when that server has restored it; one of an earlier release needs an upgrade";
+        let help =
+            "try again when that server has restored it; if it runs an earlier release, upgrade it first";
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
@@ -117,7 +118,7 @@ impl Cluster {
     fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         let taken = || {
-            let help = "delete that one through a server that has it, and ask again";
+            let help = "delete that pipeline through a server that has it, and retry";
             let problem = Problem::new(format!("the cluster already has a replicated pipeline `{name}`"));
             Refusal::Conflict(problem.help(help))
         };
@@ -191,7 +192,7 @@ impl Cluster {
         };
         self.wait_for(name, is_ready).map_err(|reason| {
             let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
-            Refusal::Later(problem.help("repeat the request to see whether it works"))
+            Refusal::Later(problem.help("retry the request to check whether it is ready"))
         })
     }
 

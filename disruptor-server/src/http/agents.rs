@@ -57,7 +57,7 @@ pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
     tag = "agents",
     params(("agent" = String, Path, description = "The name of the agent")),
     responses(
-        (status = 202, description = "It will be created anew"),
+        (status = 202, description = "The agent will be restarted"),
         OtherResponses,
     ),
 )]

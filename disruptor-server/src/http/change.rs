@@ -30,7 +30,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
         (status = 200, description = "It has this definition", body = PipelineDetails),
         (
             status = 422,
-            description = "The definition has mistakes; `problems` lists them with their places",
+            description = "The definition is invalid; `problems` lists the errors with their locations",
             body = Failure,
             content_type = "application/problem+json",
         ),

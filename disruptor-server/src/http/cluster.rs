@@ -94,7 +94,7 @@ fn member(member: &membership::Member) -> MemberDetails {
 
 fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
     app.cluster.clone().ok_or_else(|| {
-        Failure::new(StatusCode::NOT_FOUND, "this server belongs to no cluster")
+        Failure::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
             .code(Code::NoCluster)
             .help("start it with `disruptor serve --cluster`")
     })
@@ -183,7 +183,7 @@ async fn steer(
     tag = "cluster",
     request_body(content = Seed),
     responses(
-        (status = 200, description = "It knows this server now", body = ClusterDetails),
+        (status = 200, description = "This server has joined the cluster", body = ClusterDetails),
         OtherResponses,
     ),
 )]
@@ -207,7 +207,7 @@ pub(super) async fn join(State(app): State<Shared>, Payload(body): Payload) -> R
     path = "/api/v1/cluster/leave",
     tag = "cluster",
     responses(
-        (status = 200, description = "The others know that it has left", body = ClusterDetails),
+        (status = 200, description = "This server has left the cluster", body = ClusterDetails),
         OtherResponses,
     ),
 )]

@@ -147,13 +147,18 @@ impl Named {
 
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), Failure> {
         let saved = hosted.settled.settle(&self.letters, (scopes, self.event), settlement);
-        saved.map_err(|error| Failure::later(format!("cannot save that the letter is settled: {error}")))
+        saved.map_err(|error| {
+            Failure::later(format!("cannot save the settlement of the dead letter: {error}"))
+        })
     }
 }
 
 /// The error for when the settlements of dead letters can't be read.
 fn unreadable(error: std::io::Error) -> Failure {
-    Failure::new(StatusCode::INTERNAL_SERVER_ERROR, format!("can't tell which letters are settled: {error}"))
+    Failure::new(
+        StatusCode::INTERNAL_SERVER_ERROR,
+        format!("cannot read which dead letters are settled: {error}"),
+    )
 }
 
 /// Publish a dead letter's event again
@@ -168,7 +173,7 @@ fn unreadable(error: std::io::Error) -> Failure {
         ("pipeline" = String, Path, description = "The name of the pipeline"),
         ("number" = i64, Path, description = "The number of the dead letter", minimum = 0),
     ),
-    request_body(content = Option<serde_json::Value>, description = "Other data for the event"),
+    request_body(content = Option<serde_json::Value>, description = "Replacement data for the event"),
     responses(
         (status = 200, description = "The event is on the disk", body = Published),
         OtherResponses,

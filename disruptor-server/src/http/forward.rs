@@ -140,7 +140,7 @@ impl Leader {
         if headers.contains_key(FORWARDED_FOR) {
             let here = cluster.node();
             let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
-            let help = "try again; if this lasts, give each server its own address in `server.cluster.url`";
+            let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
             return Err(Failure::later(detail).help(help));
         }
         let url = reachable(&url, || {
@@ -154,7 +154,7 @@ impl Leader {
     fn address(&self, target: &Uri) -> Result<Uri, Failure> {
         let path = target.path_and_query().map_or("", |path| path.as_str());
         format!("{}{path}", self.url).parse().map_err(|error| {
-            Failure::later(format!("the address of the leader `{}` is wrong: {error}", self.node))
+            Failure::later(format!("the URL of the leader `{}` is invalid: {error}", self.node))
                 .help("correct `server.cluster.url` on that server")
         })
     }
@@ -163,7 +163,7 @@ impl Leader {
         let address = HeaderValue::try_from(self.address(target)?.to_string()).expect("a URI is a value");
         let failure =
             Failure::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
-                .help("send the request to the address in the header Location, with your token");
+                .help("send the request to the URL in the Location header, with your token");
         Ok(([(LOCATION, address)], failure).into_response())
     }
 
@@ -185,9 +185,10 @@ impl Leader {
         (*request.uri_mut(), *request.headers_mut()) = (address, headers);
         *request.version_mut() = axum::http::Version::HTTP_11;
 
-        let pool = app.connections.pool(self.cluster.ca_file()).map_err(|detail| {
-            Failure::later(detail).help("let `server.cluster.ca_file` name a file in PEM format")
-        })?;
+        let pool = app
+            .connections
+            .pool(self.cluster.ca_file())
+            .map_err(|detail| Failure::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
         let mut abandoned = Box::pin(self.abandoned(Arc::clone(app)));
         let response = tokio::select! {
@@ -278,10 +279,10 @@ fn cause(error: &(dyn Error + 'static)) -> String {
 fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     let reason = cause(error);
     let help = if reason.contains("certificate") {
-        "its certificate must name the host in its `server.cluster.url`, and a private authority must be in \
+        "its certificate must name the host in its `server.cluster.url`, and a private CA must be in \
          `server.cluster.ca_file`"
     } else {
-        "try again; if this lasts, see that this server reaches the leader's `server.cluster.url`"
+        "retry; if this persists, check that this server can reach the leader's `server.cluster.url`"
     };
     Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
@@ -289,7 +290,7 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
 /// The request may have taken effect. Clients retry a 503 blindly, so this is a 502.
 fn unanswered(node: &str, reason: &str) -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
-        .help("the request may have had its effect; send it again with the same Idempotency-Key")
+        .help("the request may have taken effect; retry it with the same Idempotency-Key")
         .retry(Duration::from_secs(1))
 }
 

@@ -25,7 +25,7 @@ pub(super) fn check<B>(
     if let Some(client) = client.filter(|client| !client.may_call(now, settings.limits.requests)) {
         let detail =
             format!("more than {} requests a second came from {}", settings.limits.requests, client.address);
-        let help = "put several events into a request";
+        let help = "batch several events into one request";
         return Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, detail)
             .help(help)
             .retry(Duration::from_secs(1)));
@@ -121,7 +121,7 @@ fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure>
     let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
     if settings.tokens.is_empty() && !is_local(&host) && !is_listed() {
         let detail = format!(
-            "the server has no tokens, so it answers to its local address only, not to {}",
+            "the server has no tokens, so it accepts only requests addressed to localhost, not to {}",
             host.escape_debug()
         );
         return Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, detail)

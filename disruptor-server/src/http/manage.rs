@@ -84,7 +84,7 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
         ),
         (
             status = 422,
-            description = "The definition has mistakes; `problems` lists them with their places",
+            description = "The definition is invalid; `problems` lists the errors with their locations",
             body = Failure,
             content_type = "application/problem+json",
         ),
@@ -193,7 +193,7 @@ pub(super) async fn start(
         hosted
             .pipeline
             .start_and_save()
-            .map_err(|error| Failure::later(format!("cannot save the start: {error}")))?;
+            .map_err(|error| Failure::later(format!("cannot save that the stages were started: {error}")))?;
         wait_for_notes(&hosted).map(|()| hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))
@@ -289,7 +289,7 @@ pub(super) async fn topology(
     tag = "pipelines",
     request_body(content = Definition, example = json!({"name": "orders"})),
     responses(
-        (status = 200, description = "Whether the definition is right", body = Validity),
+        (status = 200, description = "Whether the definition is valid", body = Validity),
         OtherResponses,
     ),
 )]

@@ -183,7 +183,7 @@ pub(crate) fn routes(app: Shared) -> Router {
     };
     let wrong_method = async || {
         Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")
-            .help("the header Allow lists the methods that it accepts")
+            .help("the Allow header lists the methods that it accepts")
     };
     router.fallback(unknown).method_not_allowed_fallback(wrong_method).with_state(app)
 }
@@ -236,7 +236,7 @@ fn wait_for_notes(hosted: &Hosted) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::later(
-        "this server has done it, but the replicas haven't confirmed it, so a failover may undo it",
+        "the change was applied here, but the replicas haven't confirmed it, so a failover may undo it",
     )
     .help("send the request again"))
 }

@@ -152,7 +152,7 @@ impl From<PublishError> for Failure {
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("an event has {bytes} bytes, and the pipeline takes at most {most}"),
             )
-            .help("store large data elsewhere, and publish its address"),
+            .help("store large data elsewhere, and publish a reference to it"),
             PublishError::KeyReused { sequence } => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
                 format!("the Idempotency-Key was used for other events: see event {sequence}"),
@@ -161,11 +161,13 @@ impl From<PublishError> for Failure {
             .help("repeat the first request exactly, or give these events a new key"),
             PublishError::KeyExpired { last, is_complete } => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                format!("the Idempotency-Key was used up to event {last}, too long ago to compare all"),
+                format!(
+                    "the Idempotency-Key was used up to event {last}, too long ago to compare all its events"
+                ),
             )
             .code(Code::IdempotencyKeyExpired)
             .help(if is_complete {
-                "all its events are stored; if these are others, give them a new key".to_owned()
+                "all its events are stored; if these are different events, give them a new key".to_owned()
             } else {
                 format!("read event {last}, and publish what follows it with a new key")
             }),
@@ -187,14 +189,14 @@ impl From<CommitError> for Failure {
 }
 
 fn closed() -> Failure {
-    Failure::later("the pipeline was closed, because it was deleted or the server stops")
+    Failure::later("the pipeline was closed, because it was deleted or the server is stopping")
 }
 
 impl From<ConsumeError> for Failure {
     fn from(error: ConsumeError) -> Self {
         match error {
             ConsumeError::Gone { wanted, first } => {
-                let detail = format!("event {wanted} was removed by the retention");
+                let detail = format!("event {wanted} was removed by retention");
                 let help = format!("continue with ?from={first}, the first event that is left");
                 let mut failure = Self::new(StatusCode::GONE, detail).help(help);
                 failure.0.first = Some(first);

@@ -20,7 +20,7 @@ use crate::util::lock;
     path = "/api/v1/alerts",
     tag = "server",
     responses(
-        (status = 200, description = "What is wrong; nothing, if all is well", body = Vec<Alert>),
+        (status = 200, description = "The active alerts; empty if there are none", body = Vec<Alert>),
         OtherResponses,
     ),
 )]

@@ -77,7 +77,7 @@ fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Proble
     while let Some(stage) = pipeline.report().stages.iter().find(|stage| stage.lag > 0) {
         if begun.elapsed() > TIMEOUT {
             let text = format!("`{}` hasn't handled the events in {} s", stage.name, TIMEOUT.as_secs());
-            return Err(Problem::new(text).help("look for a filter that never ends"));
+            return Err(Problem::new(text).help("check for a filter that never terminates"));
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -147,7 +147,7 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
                     format!("write `{closest}`")
                 }
                 None => {
-                    format!("say under `stages` what it does, as in `{name}: {{filter: \".amount > 0\"}}`")
+                    format!("define it under `stages`, as in `{name}: {{filter: \".amount > 0\"}}`")
                 }
             };
             problems.push(in_flow(name, format!("there is no stage `{name}`")).help(help));
@@ -156,7 +156,7 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
     for name in definition.stages.keys() {
         let place = format!("/stages/{name}");
         if name == JOURNAL || name == REPLICATE && definition.is_replicated() {
-            let text = format!("`{name}` is there already, and can't be defined");
+            let text = format!("`{name}` is built in, and can't be defined");
             problems.push(Problem::new(text).at(place).help("remove it, or give the stage another name"));
         } else if graph.stage_named(name).is_none() && !meant.contains(&name.as_str()) {
             let help = format!("add it to the flow, as in `… -> {name} >`");

@@ -444,7 +444,8 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
         // The user didn't write this file, so the location goes into the reason.
         let named = |problem| {
             let text = Problem { help: None, ..problem }.to_string();
-            let help = "correct or restore this file, or let the server's user own it; the events beside it are whole";
+            let help = "correct or restore this file, or let the server's user own it; \
+                        the pipeline's events are intact";
             api::Problem::new(text).help(help)
         };
         error.problems.into_iter().map(named).collect()

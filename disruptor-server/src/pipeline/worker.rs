@@ -55,13 +55,13 @@ impl Worker {
         let stage = self.view.name(stage);
         if is_replay {
             return Failure::Halt(format!(
-                "event {} can't be replayed, because the present definition of `{stage}` fails on it: \
+                "event {} can't be replayed, because the current definition of `{stage}` fails on it: \
                  {reason}; change that definition, or rename `{}` to start over with an empty state",
                 event.sequence, self.name
             ));
         }
         Failure::Event(format!(
-            "the present definition of the upstream stage `{stage}` fails on it: {reason}"
+            "the current definition of the upstream stage `{stage}` fails on it: {reason}"
         ))
     }
 }

@@ -26,7 +26,7 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn needs_cluster() -> Problem {
-    Problem::new("the pipeline has copies on other servers, and this server belongs to no cluster")
+    Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
         .at("/consistency")
         .help("start the server with --cluster, or leave `consistency` out")
 }
@@ -233,7 +233,7 @@ impl Pipelines {
         let known = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
         let old = known.pipeline.spec().clone();
         if old.is_replicated() {
-            let text = "a pipeline with copies can't become one without";
+            let text = "a replicated pipeline can't become a local one";
             let help = "keep its `consistency`, or publish the events to a pipeline with another name";
             return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
         }
@@ -358,7 +358,7 @@ impl Pipelines {
     /// Drops every handle of a replicated stream. Clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
-        self.fail(name, vec![Problem::new("another server takes over the pipeline").help("try again")]);
+        self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);
         if let Some(hosted) = removed {
             hosted.drop_publishers();
             hosted.pipeline.stop_inputs();

@@ -41,7 +41,7 @@ impl<'a> Check<'a> {
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
-            self.problems.push(problem.help("write it out: servers show `***` in its place"));
+            self.problems.push(problem.help("provide the real value: servers show `***` in its place"));
         }
     }
 

@@ -56,7 +56,7 @@ impl Permissions {
         for (key, directories) in [("directories", &allowed.directories), ("read", &allowed.read)] {
             for (index, directory) in directories.iter().enumerate().filter(|(_, it)| !it.is_absolute()) {
                 let text = format!("`{}` is not an absolute path", directory.display());
-                let help = "write the whole path, beginning with `/`";
+                let help = "use an absolute path, beginning with `/`";
                 problems.push(Problem::new(text).at(format!("/{key}/{index}")).help(help));
             }
         }

@@ -100,13 +100,11 @@ impl Origin {
         let standard = match uri.scheme_str() {
             Some("https") => 443,
             Some("http") => 80,
-            _ => return Err("the address must begin with `http://` or `https://`".to_owned()),
+            _ => return Err("the URL must begin with `http://` or `https://`".to_owned()),
         };
-        let authority = uri.authority().ok_or("the address has no host")?;
+        let authority = uri.authority().ok_or("the URL has no host")?;
         if authority.as_str().contains('@') {
-            return Err(
-                "a name and password can't be in the address; send the header `authorization`".to_owned()
-            );
+            return Err("the URL must not contain credentials; send the header `authorization`".to_owned());
         }
         Ok(Self::new(authority, standard))
     }

@@ -247,7 +247,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.page.goBack();
       await tab.click("#pipelines-table button", "Pipeline");
       await tab.fill("#pipeline-filter", "nothing");
-      await tab.see("main", "No pipeline has such a name.");
+      await tab.see("main", "No pipeline matches.");
     });
   });
 
@@ -320,11 +320,11 @@ describe("dashboard", { concurrency: 4 }, () => {
       }
       await tab.see("#copies tr", "node-0");
       await tab.click("#copies a", "orders");
-      await tab.see("#copy", "This is a copy. node-0 leads the pipeline");
+      await tab.see("#copy", "This is a standby replica. node-0 leads the pipeline");
       // Its stages don't run here, which is no problem.
       assert.deepEqual(await tab.texts(ALERTS), []);
       await tab.click("#cluster-link");
-      await tab.click("#copies button", "Lead it here");
+      await tab.click("#copies button", "Make this server the leader");
       await tab.see("#copies-status", "This server leads orders now.");
       await first.pause();
       await tab.see("#members tr", "left");

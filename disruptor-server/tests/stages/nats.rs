@@ -129,7 +129,7 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
         while !pipeline.status().stages[0]
             .last_error
             .as_ref()
-            .is_some_and(|it| it.contains("no stream of JetStream"))
+            .is_some_and(|it| it.contains("no JetStream stream"))
         {
             patience.check("the stage says that there is no stream");
             std::thread::sleep(Duration::from_millis(5));

@@ -65,7 +65,7 @@ impl RequestKey {
         }
         if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
             let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
-            return Err(invalid(detail).help("put something before it"));
+            return Err(invalid(detail).help("add a prefix of your own"));
         }
         let Some(part) = part else {
             return Ok(Some(Self { key: key.to_owned(), part: None, end: Next::End }));
@@ -88,7 +88,8 @@ impl RequestKey {
     /// Returns the key for `events` that come after `before` others in the request.
     fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, Failure> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
-            let detail = format!("a request with an Idempotency-Key can have {MAX_EVENTS_WITH_KEY} events");
+            let detail =
+                format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
             return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, each with a key of its own"));
         }

@@ -182,8 +182,8 @@ impl Media {
             .get(CONTENT_ENCODING)
             .is_some_and(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"))
         {
-            let detail = "the request is compressed, which this server doesn't read";
-            return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it as it is"));
+            let detail = "the request is compressed, which this server doesn't support";
+            return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it uncompressed"));
         }
         let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
         let media = media.split(';').next().unwrap_or_default().trim();
@@ -342,7 +342,7 @@ fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
         let detail = "another request is publishing, and this pipeline has a single producer";
         Failure::new(StatusCode::CONFLICT, detail)
             .code(Code::ProducerBusy)
-            .help("publish when that has ended")
+            .help("retry when that request has finished")
             .retry(Duration::from_secs(1))
     })
 }

@@ -151,7 +151,7 @@ impl Intake<'_> {
                 biased;
                 part = next_part(&mut body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
-                    let help = "send the lines after those that are stored again";
+                    let help = "resend the lines that weren't stored";
                     return Err(Failure::later("the server is stopping").help(help));
                 }
                 () = lingered, if is_holding => None,
@@ -212,12 +212,13 @@ pub(super) async fn next_part(body: &mut Body, pause: Duration) -> Result<Option
         let frame = match body.frame().now_or_never() {
             Some(frame) => frame,
             None => tokio::time::timeout(pause, body.frame()).await.map_err(|_| {
-                let detail = format!("nothing has come for {} seconds", pause.as_secs());
+                let detail = format!("no data has arrived for {} seconds", pause.as_secs());
                 Failure::new(StatusCode::REQUEST_TIMEOUT, detail)
             })?,
         };
         let Some(frame) = frame else { return Ok(None) };
-        let frame = frame.map_err(|error| Failure::bad_request(format!("the request broke off: {error}")))?;
+        let frame =
+            frame.map_err(|error| Failure::bad_request(format!("the request was interrupted: {error}")))?;
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }

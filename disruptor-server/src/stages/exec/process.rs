@@ -158,11 +158,11 @@ impl Program {
     fn surplus(&self, may_be_old: bool) -> Trouble {
         let (name, output) = (&self.name, quote(&self.answers));
         let reason = format!(
-            "the program `{name}` was ended: it has written more lines than it got, among them {output}; \
-             only answers may go to its standard output"
+            "the program `{name}` was stopped: it has written more lines than it got, among them {output}; \
+             only responses may go to its standard output"
         );
         if may_be_old {
-            let reason = format!("{reason}. Earlier answers may have been taken for the wrong events");
+            let reason = format!("{reason}. Earlier responses may have been matched to the wrong events");
             // No dead letter records this, and the stage's next error replaces it in the status.
             log(format_args!("{reason}"));
             Trouble::Broken(reason)
@@ -234,7 +234,7 @@ impl Program {
             } else if arrival == Arrival::End {
                 return Err(self.ended());
             } else if arrival == Arrival::Nothing && !self.wait(sent < lines.len(), deadline)? {
-                let reason = format!("it has given no answer for {}", humantime::format_duration(timeout));
+                let reason = format!("it hasn't responded for {}", humantime::format_duration(timeout));
                 return Err(if self.has_read_any() {
                     self.failed(&format!("{reason}; does it flush its output after each line?"))
                 } else {
@@ -243,7 +243,7 @@ impl Program {
                 });
             }
             if self.answers.len() > MAX_ANSWER_BYTES {
-                return Err(self.failed(&format!("its answer has more than {} MiB", MAX_ANSWER_BYTES >> 20)));
+                return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
         // A program that parses a stream of JSON may respond before it has read the last newline.
@@ -342,7 +342,7 @@ impl Program {
     }
 
     fn failed(&self, reason: &str) -> Trouble {
-        Trouble::Failed(format!("the program `{}` was ended: {reason}{}", self.name, self.last_words()))
+        Trouble::Failed(format!("the program `{}` was stopped: {reason}{}", self.name, self.last_words()))
     }
 
     /// Describes how the program exited.
@@ -351,7 +351,7 @@ impl Program {
             Some(status) => explain(status),
             None => "it has closed its output".to_owned(),
         };
-        let text = format!("the program `{}` has ended: {status}{}", self.name, self.last_words());
+        let text = format!("the program `{}` has exited: {status}{}", self.name, self.last_words());
         if self.has_read_any() { Trouble::Failed(text) } else { Trouble::Broken(text) }
     }
 
@@ -439,10 +439,10 @@ mod tests {
     fn program_that_ends_says_why_and_whether_it_had_read_the_line() {
         let end = |script| ask(&mut shell(script), "a\n").expect_err("it ends");
         let broken = end("echo no such module >&2; exit 3");
-        let text = "the program `test` has ended: exit code 3: no such module";
+        let text = "the program `test` has exited: exit code 3: no such module";
         assert_eq!(broken, Trouble::Broken(text.to_owned()));
         let failed = end("read line; kill -9 $$");
-        assert_eq!(failed, Trouble::Failed("the program `test` has ended: signal 9".to_owned()));
+        assert_eq!(failed, Trouble::Failed("the program `test` has exited: signal 9".to_owned()));
     }
 
     #[test]

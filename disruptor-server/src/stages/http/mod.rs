@@ -58,7 +58,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
             let pointer = pointer("headers", name);
             if name.parse::<HeaderName>().is_err() || HeaderValue::from_str(value.reveal()).is_err() {
                 let help = "use a name without spaces or colons, and a value without line breaks";
-                check.error(&pointer, format!("`{name}` or its value can't be a header"), help);
+                check.error(&pointer, format!("`{name}` or its value isn't valid in a header"), help);
             } else if is_reserved {
                 check.error(&pointer, format!("the server itself sets the header `{name}`"), "remove it");
             }

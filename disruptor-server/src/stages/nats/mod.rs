@@ -81,7 +81,7 @@ fn origin(url: &str) -> Result<(Origin, bool), String> {
     };
     let authority = uri.authority().ok_or("it has no host")?;
     if authority.as_str().contains('@') {
-        return Err("a name and password can't be in it; use the keys `user` and `password`".to_owned());
+        return Err("it must not contain credentials; use the keys `user` and `password`".to_owned());
     }
     Ok((Origin::new(authority, 4222), is_tls))
 }
@@ -104,8 +104,8 @@ impl<'a> Kind<'a> for &'a NatsStage {
                 && !part.contains(|it: char| it.is_whitespace() || it.is_control())
         };
         if self.subject.len() > MAX_SUBJECT_BYTES || !self.subject.split('.').all(is_token) {
-            let text = format!("`{}` can't be a subject to publish to", self.subject.escape_debug());
-            check.error("/subject", text, "write words with dots between them, as in `orders.new`");
+            let text = format!("`{}` is not a valid subject to publish to", self.subject.escape_debug());
+            check.error("/subject", text, "use dot-separated tokens, as in `orders.new`");
         }
         if self.user.is_some() != self.password.is_some() {
             let (there, missing) =
@@ -225,13 +225,13 @@ impl Nats {
             let Some(number) = number.filter(|number| waiting.contains_key(number)) else { continue };
             if reply.has_no_responders {
                 return Err(Failure::Wait(format!(
-                    "no stream of JetStream takes the subject `{}`: create one, or leave `jetstream` out",
+                    "no JetStream stream listens on the subject `{}`: create one, or leave `jetstream` out",
                     self.stage.subject
                 )));
             }
             match serde_json::from_slice(&reply.payload) {
                 Ok(Ack::Refused { error: Refusal { code, description } }) => {
-                    let reason = format!("JetStream refuses the message: {description}");
+                    let reason = format!("JetStream rejected the message: {description}");
                     // Other codes say that the stream is full or unavailable, whatever the message is.
                     let failure = if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) };
                     (result, refused) = (result.and(Err(failure)), refused + 1);
