@@ -14,10 +14,10 @@ use crate::{Event, PublishError};
 
 /// Handles the messages of an engine, one after the other.
 ///
-/// An agent with state returns it from [`save`](Self::save) and takes it back in [`load`](Self::load). After
-/// a failure or a restart of the process, the engine creates the agent anew, loads the last saved state, and
-/// repeats the messages since then. So the same messages must lead to the same state. An engine in memory
-/// repeats only the message that failed.
+/// An agent with state returns it from [`save`](Self::save) and restores it in [`load`](Self::load). After a
+/// failure or a restart of the process, the engine recreates the agent, loads the last saved state, and
+/// replays the messages since then. So the same messages must lead to the same state. An in-memory engine
+/// retries only the message that failed.
 ///
 /// ```
 /// use disruptor_engine::{Agent, BoxError, Context};
@@ -46,9 +46,9 @@ pub trait Agent<M: MessageType> {
     /// Handles a message.
     ///
     /// # Errors
-    /// After an error or a panic, the engine creates the agent anew and repeats the message. If the message
-    /// fails [several times](super::AgentOptions::attempts), it becomes a
-    /// [dead letter](crate::Stream::dead_letters).
+    /// After an error or a panic, the engine restarts the agent and retries the message. If the message fails
+    /// [several times](super::AgentOptions::attempts), it becomes a [dead
+    /// letter](crate::Stream::dead_letters).
     fn handle(&mut self, message: &M, context: &mut Context<'_, M>) -> Result<(), BoxError>;
 
     /// Returns the state after all messages so far, or `None` if the agent has no state.
@@ -76,7 +76,7 @@ impl<M: MessageType, F: FnMut(&M, &mut Context<'_, M>) -> Result<(), BoxError>> 
     }
 }
 
-/// The place of a message among the others, and a way to publish more messages.
+/// The metadata of the current message, and a way to publish more messages.
 pub struct Context<'a, M: MessageType> {
     sequence: Sequence,
     input: Input<'a>,
@@ -99,19 +99,19 @@ impl<'a, M: MessageType> Context<'a, M> {
         Self { sequence: event.sequence, input: Input::Durable(event), output }
     }
 
-    /// Publishes a message that follows from the present one.
+    /// Publishes a message that is caused by the current one.
     ///
     /// If the ring is full, the message waits in the agent's [outbox](super::AgentOptions::outbox). If the
-    /// agent handles the present message again, the same call publishes nothing new.
+    /// current message is redelivered, the same call publishes no duplicate.
     ///
     /// # Errors
-    /// Returns a [`PublishError`]. Pass it on with `?`: the engine then repeats the present message later.
+    /// Returns a [`PublishError`]. Propagate it with `?`: the engine then retries the current message later.
     pub fn publish(&mut self, message: M) -> Result<(), PublishError> {
         self.publish_when(message, None)
     }
 
-    /// Publishes a message at a later time, also if the process is started again meanwhile. Otherwise this
-    /// does the same as [`publish`](Self::publish).
+    /// Publishes a message at a later time, even if the process restarts meanwhile. Otherwise like
+    /// [`publish`](Self::publish).
     ///
     /// # Errors
     /// As `publish`; [`PublishError::InMemory`] if the engine is in memory, which has no timers.
@@ -135,14 +135,14 @@ impl<'a, M: MessageType> Context<'a, M> {
         self.sequence
     }
 
-    /// Returns the time at which the message was published. In memory, that is the present time.
+    /// Returns the time at which the message was published. An in-memory engine returns the current time.
     #[must_use]
     pub fn time(&self) -> SystemTime {
         self.event().map_or_else(SystemTime::now, Event::time)
     }
 
-    /// Returns the id that this message shares with all that follow from the same first message. Without a
-    /// [correlation id](crate::Message::correlation) of its own, it is the first message's sequence.
+    /// Returns the id shared by all messages that descend from the same root message. Unless the root has a
+    /// [correlation id](crate::Message::correlation), this is the root's sequence.
     #[must_use]
     pub fn correlation(&self) -> Cow<'a, str> {
         match &self.input {
@@ -162,11 +162,11 @@ impl<'a, M: MessageType> Context<'a, M> {
         }
     }
 
-    /// Handles the message, inside a span of `tracing` if somebody listens.
+    /// Handles the message, inside a `tracing` span if a subscriber is interested.
     #[cfg(feature = "tracing")]
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
-        /// In memory, every 64th first message is traced, with all that follow from it.
+        /// In memory, every 64th root message is traced, with all its descendants.
         const INTERVAL: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO)
             || matches!(&self.input, Input::Memory(notes) if notes.root(self.sequence) % INTERVAL != 0)

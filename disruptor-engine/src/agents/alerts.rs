@@ -23,7 +23,7 @@ pub struct Alert {
     pub reason: AlertReason,
     /// The agent's state.
     pub agent: AgentStatus,
-    /// The latency of the last seconds' messages.
+    /// The latency of the messages of the last few seconds.
     pub latency: Option<Latency>,
 }
 
@@ -61,7 +61,7 @@ pub(super) type Hook = Box<dyn FnMut(&Alert) + Send>;
 pub(super) struct Probe {
     lags: Lags,
     agents: Vec<Arc<Shared>>,
-    /// For each agent, the indices of the workers directly before it.
+    /// For each agent, the indices of the workers directly upstream.
     upstream: Vec<Vec<usize>>,
 }
 
@@ -88,7 +88,7 @@ impl Probe {
             for (index, (agent, reading, latency)) in self.read().into_iter().enumerate() {
                 trackers[index].record(reading, now);
                 for reason in trackers[index].violations(&limits).into_iter().map(|it| it.reason) {
-                    // Each is reported once, and again only after it was over.
+                    // Each problem is reported once, and again only if it clears and recurs.
                     if reported.insert((index, reason)) && !before.contains(&(index, reason)) {
                         hook(&Alert { reason, agent: agent.clone(), latency });
                     }
@@ -125,7 +125,7 @@ impl<M: MessageType> Engine<M> {
         self.alert_limits
     }
 
-    /// Returns the number of published messages. For a durable engine, that of all committed ones since its
+    /// Returns the number of published messages. A durable engine counts all messages committed since its
     /// stream was created.
     #[must_use]
     pub fn published(&self) -> Sequence {

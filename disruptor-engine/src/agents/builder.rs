@@ -45,7 +45,7 @@ impl<M: MessageType> fmt::Debug for EngineBuilder<M> {
     }
 }
 
-/// The names of each agent's workers. An agent without workers is its own.
+/// The names of each agent's workers. An agent without workers counts as its own worker.
 pub(super) type Workers = BTreeMap<String, Vec<String>>;
 
 impl<M: MessageType> EngineBuilder<M> {
@@ -70,7 +70,7 @@ impl<M: MessageType> EngineBuilder<M> {
     }
 
     /// Keeps the messages in a stream in this directory, and opens it if it exists. Without this, the engine
-    /// is in memory: faster, but all messages and states end with it.
+    /// runs in memory: that is faster, but all messages and states are lost when it stops.
     pub fn durable(self, directory: impl Into<PathBuf>) -> Self
     where
         M: Encode + Decode,
@@ -99,8 +99,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
-    /// Pins the agents that have no [cores](AgentOptions::cores) of their own to these, in the order in which
-    /// they were added.
+    /// Pins the agents that have no [cores](AgentOptions::cores) of their own to these cores, in the order in
+    /// which the agents were added.
     pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
         self.places.cores = Cores::List(cores.into_iter().collect());
         self
@@ -119,8 +119,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
-    /// Requests huge pages for the ring of an engine in memory. If the system has none, the engine starts
-    /// without them.
+    /// Requests huge pages for the ring of an in-memory engine. If the OS has none, the engine starts without
+    /// them.
     pub fn huge_pages(mut self, wanted: bool) -> Self {
         self.memory.push(Box::new(move |builder| {
             builder.huge_pages(wanted);
@@ -128,8 +128,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
-    /// Calls `hook` when an agent is stuck, falls behind or keeps failing. It runs on a thread of its own,
-    /// and gets each problem once, until the problem is over.
+    /// Calls `hook` when an agent is stuck, falls behind or keeps failing. The hook runs on its own thread,
+    /// and is called once for each problem unless the problem clears and recurs.
     ///
     /// `.on_alert(AlertLimits::default(), |alert| eprintln!("{alert}"))`
     pub fn on_alert(self, limits: AlertLimits, hook: impl FnMut(&Alert) + Send + 'static) -> Self {
@@ -139,8 +139,8 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Starts all agents.
     ///
     /// # Errors
-    /// Returns [`Error::Agent`] or [`Error::Order`] if the agents don't fit together, and for a durable
-    /// engine also what [`Options::open`] returns.
+    /// Returns [`Error::Agent`] or [`Error::Order`] if the agents' options are inconsistent. A durable engine
+    /// also returns the errors of [`Options::open`].
     pub fn start(mut self) -> Result<Engine<M>, Error> {
         #[cfg(feature = "config")]
         self.apply_config()?;
@@ -155,7 +155,7 @@ impl<M: MessageType> EngineBuilder<M> {
             engine.alert_limits = limits;
             let (probe, (end, stops)) = (engine.probe(), channel());
             let watch = move || probe.watch(limits, hook, &stops);
-            // Nobody waits for this thread: the user's hook may not return.
+            // This thread is never joined, because the user's hook might not return.
             thread::Builder::new().name("alerts".to_owned()).spawn(watch).map_err(Error::Thread)?;
             engine.alerts = Some(end);
         }
@@ -182,14 +182,14 @@ impl<M: MessageType> EngineBuilder<M> {
             let first = consumers.iter().map(|consumer| consumer.next_sequence()).min().unwrap_or(0);
             let taken = Arc::new(Taken::from(first));
             if options.share.is_by_load() {
-                // The worker that had taken a message may not be the one that takes it now.
+                // After a restart, a message may go to a different worker than before.
                 consumers.iter_mut().try_for_each(|consumer| consumer.seek(Start::At(first)))?;
             }
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
                 let shared = Arc::new(Shared::new(name, &options.name, started, Some(consumer.stopper())));
                 let route = Route::new(Arc::clone(&options), (index, names.len()), Arc::clone(&taken));
                 let output = engine.output(&options, &shared);
-                // Until its thread has found out, an agent may have messages to replay.
+                // Until its thread has checked, assume that an agent has messages to replay.
                 shared.progress.set_starting(consumer.next_sequence() > 0);
                 let setup = durable::Setup {
                     options: Arc::clone(&options),
@@ -328,7 +328,7 @@ impl<M: MessageType> Engine<M> {
         Output::new(&options.name, self.publisher(), options.outbox, Arc::clone(shared))
     }
 
-    /// Starts a thread at its place, and waits until it is there.
+    /// Starts a thread, and waits until its affinity and priority are applied.
     fn spawn(
         &mut self,
         shared: Arc<Shared>,

@@ -10,11 +10,11 @@ use crate::config::{self, AgentConfig, AlertConfig, EngineConfig, StreamConfig};
 use crate::{Error, Options};
 
 impl<M: MessageType> EngineBuilder<M> {
-    /// Takes settings from a configuration. What it says wins over what the program says, wherever that
-    /// comes.
+    /// Applies a configuration. Its settings override those in the program, regardless of the order of the
+    /// calls.
     ///
-    /// [`start`](Self::start) then returns [`Error::Config`], with the place in the file, if the
-    /// configuration has agents that the program doesn't have, or cores that the machine doesn't have.
+    /// [`start`](Self::start) then returns [`Error::Config`], with the location in the file, if the
+    /// configuration names agents that the program doesn't have, or cores that the machine doesn't have.
     pub fn config(mut self, config: EngineConfig) -> Self {
         self.config = Some(config);
         self

@@ -1,19 +1,20 @@
-//! Control messages: they travel with the other messages, so that each takes effect at one place.
+//! Control messages: they travel in order with the other messages, so each takes effect at a definite
+//! sequence.
 
 use std::str::FromStr;
 
-/// Tells an agent what to do, at one place between its messages. See
+/// A command for an agent, which takes effect at a definite point between its messages. See
 /// [`Engine::control`](super::Engine::control).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Control {
-    /// Handle no more messages. They wait until [`Resume`](Self::Resume) comes.
+    /// Stop handling messages. They queue up until [`Resume`](Self::Resume) arrives.
     Pause,
-    /// Go on after a pause.
+    /// Continue after a pause.
     Resume,
-    /// End, after all earlier messages. The agent starts again with the engine.
+    /// Stop after all earlier messages. The agent starts again only when the engine restarts.
     Drain,
-    /// Create the agent anew, with its state. Its factory can then use a new configuration.
+    /// Recreate the agent, keeping its state. Its factory can then use a new configuration.
     Reload,
 }
 
@@ -34,7 +35,7 @@ impl Control {
         format!("{word} {agent}")
     }
 
-    /// Returns what a control message says to this agent.
+    /// Returns the command in a control message if it is addressed to this agent.
     pub(super) fn for_agent(payload: &[u8], agent: &str) -> Option<Self> {
         let (word, name) = str::from_utf8(payload).ok()?.split_once(' ')?;
         if name == agent { word.parse().ok() } else { None }
@@ -46,7 +47,8 @@ impl FromStr for Control {
 
     fn from_str(word: &str) -> Result<Self, String> {
         let control = WORDS.iter().find(|(known, _)| *known == word).map(|(_, control)| *control);
-        control.ok_or_else(|| format!("`{word}` is no control message: use pause, resume, drain or reload"))
+        control
+            .ok_or_else(|| format!("`{word}` is not a control message: use pause, resume, drain or reload"))
     }
 }
 

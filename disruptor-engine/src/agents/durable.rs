@@ -68,7 +68,7 @@ struct Durable<M: MessageType> {
     resumed: Option<Sequence>,
 }
 
-/// Returns what a control message says to this agent.
+/// Returns the command in a control message if it is addressed to this agent.
 fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
     (event.kind() == Some(control::KIND)).then(|| Control::for_agent(event.payload(), agent))?
 }

@@ -1,4 +1,4 @@
-//! Creates agents, and keeps their type where speed needs it.
+//! Creates agents, without erasing their type on the hot path.
 
 use disruptor_journal::BoxError;
 
@@ -9,8 +9,8 @@ use super::{Agent, MessageType};
 pub(super) trait Factory<M: MessageType>: Send + Sync {
     fn make(&self) -> Box<dyn Agent<M>>;
 
-    /// Creates an agent, and gives it messages in memory. The loop knows the agent's type, so the compiler
-    /// can put both together.
+    /// Creates an agent, and feeds it in-memory messages. The loop knows the agent's type, so the compiler
+    /// can inline the handler.
     fn handle_in_memory(&self, place: &mut Place<M>, poller: &mut AgentPoller<M>) -> Result<End, BoxError>;
 }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use crate::room::wait_for_room;
 
-/// The number of urgent messages that may pass a waiting one before it gets its turn.
+/// The number of urgent messages that may overtake a waiting normal one before it gets its turn.
 const URGENT_IN_A_ROW: u32 = 8;
 
-/// The pause between two attempts, after some that only yield.
+/// The delay between attempts. The first few attempts only yield.
 const PAUSE: Duration = Duration::from_micros(50);
 
 /// The lane in which a publisher waits.
@@ -21,7 +21,7 @@ pub(super) enum Lane {
 
 /// The publishers that wait for a free slot.
 ///
-/// All orderings are Relaxed: the counters only say who tries first, and guard no other data.
+/// All orderings are Relaxed: the counters only decide who tries first, and guard no other data.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     /// Set once an engine has an urgent publisher or stops. Until then, publishers need no lanes.
@@ -43,7 +43,7 @@ impl Lanes {
         self.are_used.store(true, Ordering::Relaxed);
     }
 
-    /// Refuses messages from outside.
+    /// Rejects messages from outside the engine.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         self.are_used.store(true, Ordering::Relaxed);
@@ -70,7 +70,7 @@ impl Lanes {
         }
     }
 
-    /// Does the same in an async task.
+    /// The async version of `publish`.
     pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
         let done = wait_for_room(|| {
             // A task counts only while it runs. One that is never polled again must not block the other lane.
@@ -103,7 +103,7 @@ impl Lanes {
     }
 }
 
-/// Counts a waiting publisher, also if its attempt panics.
+/// Counts a waiting publisher until it is dropped, even if the attempt panics.
 struct Waits<'a>(&'a AtomicU32);
 
 impl<'a> Waits<'a> {

@@ -1,4 +1,4 @@
-//! Agents: handlers that an engine runs on a stream or in memory, and creates anew when they fail.
+//! Agents: handlers that an engine runs on a stream or in memory, and restarts when they fail.
 
 mod agent;
 mod alerts;
@@ -49,8 +49,8 @@ use crate::{ControlError, Message, Receipt, StopError, Stream};
 /// Runs agents on messages of the type `M`, in memory or on a durable stream.
 ///
 /// All agents see the same messages in the same order. Each runs on its own thread. If one returns an error
-/// or panics, the engine creates it anew, and the others go on. After a restart of the process, every agent
-/// of a durable engine continues where it stopped.
+/// or panics, the engine restarts it while the others keep running. After a restart of the process, every
+/// agent of a durable engine resumes where it stopped.
 ///
 /// ```
 /// use std::time::Duration;
@@ -82,11 +82,11 @@ use crate::{ControlError, Message, Receipt, StopError, Stream};
 pub struct Engine<M: MessageType> {
     backend: Backend<M>,
     lanes: Arc<Lanes>,
-    /// The name of each agent, and the agents directly before it.
+    /// The name of each agent, and the agents directly upstream.
     order: Vec<(String, Vec<String>)>,
     agents: Vec<Arc<Shared>>,
     threads: Vec<JoinHandle<()>>,
-    /// Ends the thread that reports agents when it is dropped.
+    /// Dropping this stops the alert thread.
     alerts: Option<Sender<()>>,
     alert_limits: AlertLimits,
 }
@@ -145,8 +145,8 @@ impl<M: MessageType> Engine<M> {
         self.backend.lags().statuses(&self.agents)
     }
 
-    /// Whether all agents have handled all messages, also those that they have published themselves. Timers
-    /// that aren't due don't count.
+    /// Whether all agents have handled all messages, including those that they have published themselves.
+    /// Timers that aren't due don't count.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         match &self.backend {
@@ -162,8 +162,8 @@ impl<M: MessageType> Engine<M> {
         }
     }
 
-    /// Tells an agent, with all its workers, to pause, resume, drain or reload. The message has its place
-    /// among the others, so it takes effect after all messages that were published before.
+    /// Tells an agent, with all its workers, to pause, resume, drain or reload. The command is ordered with
+    /// the other messages, so it takes effect after all messages that were published before it.
     ///
     /// A durable agent stays paused when the process is started again. In memory, a paused agent keeps its
     /// messages in the ring, so publishers wait once that is full; [`Control::Resume`] takes effect at once.
@@ -202,11 +202,11 @@ impl<M: MessageType> Engine<M> {
         }
     }
 
-    /// Stops all agents, and waits for that, for at most `limit`. Publishers get
+    /// Stops all agents, and waits up to `limit` for them. Publishers get
     /// [`Closed`](crate::PublishError::Closed) from now on.
     ///
-    /// In memory, the agents first handle all messages that they have. Those of a durable engine stop after
-    /// the messages that they are handling, and continue after the next start.
+    /// In-memory agents first handle all pending messages. Durable agents stop after the messages that they
+    /// are handling, and resume at the next start.
     ///
     /// # Errors
     /// Returns a [`StopError`] with the agents that are still busy. You can call this again. If you drop

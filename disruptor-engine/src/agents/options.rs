@@ -82,20 +82,20 @@ impl<M: MessageType> AgentOptions<M> {
         })
     }
 
-    /// Gives the agent only the messages for which this returns true:
-    /// `|message| matches!(message, Market::Order(_))`.
+    /// Delivers only the messages for which this returns true: `|message| matches!(message,
+    /// Market::Order(_))`.
     pub fn accepts(self, accepts: impl Fn(&M) -> bool + Send + Sync + 'static) -> Self {
         Self { accepts: Some(Box::new(accepts)), ..self }
     }
 
     /// Lets the agent handle a message only after this other agent has handled it. Call this again for more
-    /// agents. A message that the other agent gave up on doesn't come.
+    /// agents. A message that the other agent gave up on isn't delivered.
     pub fn after(mut self, agent: impl Into<String>) -> Self {
         self.after.push(agent.into());
         self
     }
 
-    /// Creates this many agents, which take the messages in turns.
+    /// Creates this many agents, which take the messages round-robin.
     pub fn workers(self, count: usize) -> Self {
         Self { workers: Some(count), share: Share::InTurns, ..self }
     }
@@ -112,50 +112,50 @@ impl<M: MessageType> AgentOptions<M> {
         Self { workers: Some(count), share: Share::ByLoad, ..self }
     }
 
-    /// Sets how many messages the agent can have published while the ring is full, and what happens to more.
-    /// The default is 1,024 messages and [`WhenFull::Fail`].
+    /// Sets how many of the agent's messages are buffered while the ring is full, and what happens beyond
+    /// that. The default is 1,024 messages and [`WhenFull::Fail`].
     pub fn outbox(self, messages: usize, when_full: WhenFull) -> Self {
         Self { outbox: (messages, when_full), ..self }
     }
 
-    /// Calls `hook` with each message that the agent gives up on, and with the reason. An engine in memory
-    /// keeps no such message otherwise.
+    /// Calls `hook` with each message that the agent gives up on, and with the reason. In an in-memory
+    /// engine, this is the only way to get these messages.
     pub fn on_dead_letter(self, hook: impl Fn(&M, &str) + Send + Sync + 'static) -> Self {
         Self { on_dead_letter: Some(Box::new(hook)), ..self }
     }
 
-    /// Makes the message with this sequence a dead letter without decoding or handling it. This is the way
-    /// past a message at which a durable agent has [halted](crate::AgentStatus::halted). A message that was
-    /// handled before is only left out of replays. An engine in memory ignores this.
+    /// Makes the message with this sequence a dead letter without decoding or handling it. Use this to skip a
+    /// message at which a durable agent has [halted](crate::AgentStatus::halted). If the message was already
+    /// handled, it is only omitted from replays. An in-memory engine ignores this.
     pub fn give_up_on(mut self, message: Sequence) -> Self {
         self.given_up.push(message);
         self
     }
 
-    /// Pins the agent's thread to a core, or each of its workers to one of several. The engine doesn't start
-    /// without them.
+    /// Pins the agent's thread to a core, or each of its workers to one of several. The engine fails to start
+    /// if it can't.
     pub fn cores(self, cores: impl IntoIterator<Item = usize>) -> Self {
         Self { cores: cores.into_iter().collect(), ..self }
     }
 
-    /// Gives the agent's threads a real-time priority, from 1 to 99. The engine doesn't start without it.
+    /// Gives the agent's threads a real-time priority, from 1 to 99. The engine fails to start if it can't.
     pub fn priority(self, priority: u8) -> Self {
         Self { priority: Some(priority), ..self }
     }
 
-    /// Sets how often a message may fail before it becomes a dead letter. The default is 5.
+    /// Sets how many times a message may fail before it becomes a dead letter. The default is 5.
     pub fn attempts(self, attempts: u32) -> Self {
         Self { attempts, ..self }
     }
 
-    /// Sets the [`Backoff`] before the agent is restarted. It doubles with each failure in a row, from the
-    /// shortest delay to the longest. The defaults are 10 ms and 5 s.
+    /// Sets the [`Backoff`] before the agent is restarted. It doubles with each consecutive failure, from
+    /// `shortest` up to `longest`. The defaults are 10 ms and 5 s.
     pub fn pauses(self, shortest: Duration, longest: Duration) -> Self {
         Self { shortest_pause: shortest, longest_pause: longest, ..self }
     }
 
-    /// Sets after how many messages the state is saved. The default is 10,000. After a failure, up to that
-    /// many messages are repeated.
+    /// Sets the number of messages between snapshots of the state. The default is 10,000. After a failure, up
+    /// to that many messages are replayed.
     pub fn messages_per_snapshot(self, messages: u64) -> Self {
         Self { messages_per_snapshot: messages, ..self }
     }

@@ -1,8 +1,8 @@
 //! What an agent publishes while it handles a message.
 //!
 //! Each output is published once, however often its cause is handled. In a stream, all outputs for causes
-//! before the stored position are committed, so a replay publishes nothing. For later causes, the log tells
-//! which outputs it has: their ids are `agent/NAME/CAUSE/INDEX`.
+//! before the stored position are committed, so a replay publishes nothing. For later causes, the outputs
+//! already in the log are found by their ids, `agent/NAME/CAUSE/INDEX`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -40,7 +40,7 @@ pub enum WhenFull {
     Drop,
 }
 
-/// The message from which another one follows.
+/// The message that caused another one.
 #[derive(Clone, Debug)]
 pub(super) struct Origin<'a> {
     /// The agent, or the group of workers.
@@ -53,7 +53,7 @@ pub(super) struct Origin<'a> {
     pub(super) due: Option<SystemTime>,
 }
 
-/// The first message of those that follow from each other.
+/// The first message in a chain of causes.
 #[derive(Clone, Debug)]
 pub(super) enum Root<'a> {
     Sequence(Sequence),
@@ -143,7 +143,8 @@ impl<M: MessageType> Output<M> {
         (self.is_replay, self.is_excused) = (is_replay, false);
     }
 
-    /// Remembers what was published for a message that failed and comes again. Returns whose fault that is.
+    /// Remembers what was published for a failed message that will be retried. Returns a failure that says
+    /// whether the message is at fault.
     pub(super) fn fail(&mut self, reason: String) -> Failure {
         if self.cause >= 0 {
             let (failed, published) = self.failed;
@@ -253,7 +254,7 @@ impl<M: MessageType> Output<M> {
         self.has_lost
     }
 
-    /// Waits until all outputs are committed. If some are lost, their causes must come again.
+    /// Waits until all outputs are committed. If some are lost, their causes must be redelivered.
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
         loop {
             if !self.flush().map_err(|error| Failure::Wait(error.to_string()))? {
@@ -277,7 +278,7 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// Finds out which outputs the log has for the messages from `position` on, unless that is known.
+    /// Finds the outputs already in the log for the messages from `position` on, unless they are known.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         // Without an outbox or a receipt, `sync` has reported the loss, and the position has gone back.
         if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
@@ -318,14 +319,15 @@ impl<M: MessageType> Output<M> {
         Ok(found)
     }
 
-    /// Forgets the outputs of messages that don't come again.
+    /// Forgets the outputs of messages that won't be redelivered.
     pub(super) fn forget_before(&mut self, position: Sequence) {
         if let Some(outputs) = &mut self.in_log {
             *outputs = outputs.split_off(&(position, 0));
         }
     }
 
-    /// A stream takes messages again later. In memory, the agent itself may be what keeps the ring full.
+    /// A stream will accept messages again later. In memory, the agent itself may be what keeps the ring
+    /// full.
     fn excuse(&mut self, error: PublishError) -> PublishError {
         self.is_excused |= match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,

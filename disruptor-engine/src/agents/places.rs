@@ -10,7 +10,7 @@ use crate::Error;
 /// Cores for the agents that have none of their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Cores {
-    /// The system's scheduler decides.
+    /// The OS scheduler decides.
     #[default]
     Any,
     /// The engine chooses them.
@@ -27,7 +27,7 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// Returns the place of each thread, in the order of the agents and their workers.
+    /// Returns the affinity and priority of each thread, in the order of the agents and their workers.
     pub(super) fn of<M: MessageType>(
         &self,
         agents: &[AgentOptions<M>],

@@ -8,13 +8,13 @@ use std::time::Duration;
 use super::{Engine, MessageType};
 use crate::Error;
 
-/// How often the threads are looked at: 997 times per second of processor time. A prime number doesn't fall
-/// into step with what the threads do regularly.
+/// The sampling rate: 997 per second of CPU time. A prime number avoids lockstep with the threads' periodic
+/// work.
 const RATE: i32 = 997;
 
 impl<M: MessageType> Engine<M> {
-    /// Records for this time what the process computes, and writes a flame graph, an SVG file. Each agent is
-    /// a column with its name. This costs about 1 % of the speed meanwhile.
+    /// Profiles the process for this long, and writes a flame graph as an SVG file. Each agent is a column
+    /// with its name. Profiling costs about 1 % of the throughput.
     ///
     /// # Errors
     /// Returns [`Error::Profile`] if another profile is being recorded, and [`Error::Io`] if the file can't

@@ -18,8 +18,8 @@ pub struct TypedPublisher<M: MessageType> {
     target: Target<M>,
     lanes: Arc<Lanes>,
     lane: Lane,
-    /// The result of the slow path. If that returned it, the compiler would pass every receipt through
-    /// memory, which takes as long as publishing.
+    /// The result of the slow path. If the slow path returned it by value, the compiler would pass every
+    /// receipt through memory, which costs as much as publishing.
     result: Option<Result<Receipt, PublishError>>,
 }
 
@@ -44,10 +44,10 @@ impl<M: MessageType> TypedPublisher<M> {
         Self { target, lanes, lane: Lane::Normal, result: None }
     }
 
-    /// Gives the messages of this publisher the next free slots while the ring is full and others wait. Each
-    /// ninth slot is for the others, so that a flood of urgent messages doesn't stop them.
+    /// Gives this publisher's messages the next free slots while the ring is full and other publishers wait.
+    /// Every ninth slot goes to the others, so that a flood of urgent messages can't starve them.
     ///
-    /// A message that is already in the ring keeps its place. So urgent messages are fastest with a small
+    /// Urgent messages don't overtake messages that are already in the ring, so they are fastest with a small
     /// [ring](super::EngineBuilder::ring).
     pub fn urgent(mut self) -> Self {
         self.lanes.add_urgent();
@@ -91,7 +91,7 @@ impl<M: MessageType> TypedPublisher<M> {
     }
 
     /// Publishes a message from an async task, on any executor. While the ring is full, the task sleeps, and
-    /// threads that wait go first. Await the receipt, too, to know that the message is committed.
+    /// blocked threads take precedence. Await the receipt, too, to know that the message is committed.
     ///
     /// A future that is dropped before it is ready has published nothing.
     ///
@@ -101,7 +101,7 @@ impl<M: MessageType> TypedPublisher<M> {
         self.publish_in_lane_async(message, Message::default()).await
     }
 
-    /// Does what [`publish_as`](Self::publish_as) does, from an async task.
+    /// The async version of [`publish_as`](Self::publish_as).
     ///
     /// # Errors
     /// As [`publish_as`](Self::publish_as).
@@ -130,9 +130,9 @@ impl<M: MessageType> TypedPublisher<M> {
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
 
-    /// Publishes several messages, which is faster than one by one. Up to 1,024 messages come without others
-    /// between them, if the ring is that large. Returns the receipt of the last one, or `None` if there
-    /// are no messages.
+    /// Publishes several messages, which is faster than one by one. Up to 1,024 messages get consecutive
+    /// sequences, if the ring is that large. Returns the receipt of the last one, or `None` if there are no
+    /// messages.
     ///
     /// The iterator must not publish to the same engine: if the ring is full, it would wait for itself.
     ///

@@ -5,8 +5,8 @@ use crate::consumer::Start;
 use crate::error::Error;
 use crate::stream::Stream;
 
-/// If the agent had another number of workers before, lets all resume where the slowest one was: each message
-/// may belong to another worker from now on.
+/// If the number of workers has changed, makes all of them resume where the slowest one was, because any
+/// message may now belong to a different worker.
 pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
     let names = &workers[agent];
     let is_of_other =
@@ -21,7 +21,7 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     else {
         return Ok(());
     };
-    // Workers that have handled nothing are those of a first start that was interrupted.
+    // Workers that have handled nothing are left over from an interrupted first start.
     let has_state = old.iter().any(|worker| worker.snapshot().is_some());
     if has_state && old.iter().filter_map(|worker| worker.counts()).any(|(_, it)| it.total() > it.expired) {
         let problem = format!(

@@ -61,7 +61,8 @@ impl<M: MessageType> Route<M> {
         Self { options, index: index as u64, count: count as u64, own: Vec::new(), taken }
     }
 
-    /// Refuses agents with state that take messages by load: another worker may get a message the next time.
+    /// Rejects stateful agents that share messages by load, because a replay could send a message to a
+    /// different worker.
     pub(super) fn check(&self, has_state: bool) -> Result<(), BoxError> {
         if has_state && self.options.share.is_by_load() {
             return Err("an agent with state needs `workers_by_key` instead of `workers_by_load`".into());
@@ -100,7 +101,7 @@ impl<M: MessageType> Route<M> {
         number % self.count == self.index
     }
 
-    /// Forgets the messages that this worker has taken, because they won't come again.
+    /// Forgets the messages that this worker has taken, because they won't be redelivered.
     pub(super) fn settle(&mut self) {
         self.own.clear();
     }

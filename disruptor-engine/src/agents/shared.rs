@@ -1,4 +1,4 @@
-//! What an agent's thread and the engine tell each other, besides its progress.
+//! The state that an agent's thread shares with the engine, besides its progress.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -12,10 +12,10 @@ use crate::lock::lock;
 use crate::stream::StreamCore;
 use crate::supervise::{AgentState, Latency, LatencyHistogram, Progress, Status, ThreadFiles};
 
-/// How long a latency counts as recent, at least.
+/// The minimum time for which a latency counts as recent.
 const RECENT: Duration = Duration::from_secs(10);
 
-/// Finds out how far agents are behind.
+/// Computes the lag of agents.
 #[derive(Clone)]
 pub(super) enum Lags {
     Memory(Monitor),
@@ -40,7 +40,7 @@ impl Lags {
 /// Shared by an agent's thread and the engine.
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// The name of the worker. An agent without workers is its own.
+    /// The name of the worker. An agent without workers counts as its own worker.
     pub(super) name: String,
     /// The name of the agent that it belongs to.
     pub(super) agent: String,
@@ -55,9 +55,9 @@ pub(super) struct Shared {
     outbox: AtomicUsize,
     /// In memory, the last messages that the agent gave up on.
     last_dead: Mutex<BTreeSet<Sequence>>,
-    /// The message at the last look, and when it was first seen.
+    /// The message at the last check, and when it was first seen.
     last_look: Mutex<(Sequence, Instant)>,
-    /// The latencies that aren't recent, and when they were taken.
+    /// An older snapshot of the latencies, and when it was taken.
     earlier: Mutex<(LatencyHistogram, Instant)>,
 }
 
@@ -114,7 +114,7 @@ impl Shared {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// In memory, keeps later agents from getting this message. They are at most `ring` messages behind.
+    /// In memory, withholds this message from downstream agents. They are at most `ring` messages behind.
     pub(super) fn give_up(&self, message: Sequence, ring: usize) {
         let mut last_dead = lock(&self.last_dead);
         *last_dead = last_dead.split_off(&(message - ring as Sequence));
@@ -137,7 +137,7 @@ impl Shared {
         self.progress.set_state(AgentState::Running);
     }
 
-    /// In memory, ends all pauses before this sequence, also those that the agent hasn't reached yet.
+    /// In memory, ends all pauses before this sequence, including those that the agent hasn't reached yet.
     pub(super) fn resume(&self, before: Sequence) {
         self.resumed.store(before, Ordering::Relaxed);
         self.progress.wake();
@@ -149,7 +149,7 @@ impl Shared {
         self.progress.wait(limit, |state| state == AgentState::Stopped)
     }
 
-    /// Adds what only agents have to a status.
+    /// Adds the agent-specific fields to a status.
     fn complete(&self, status: Status) -> Status {
         Status {
             busy_for: status.busy_for.map(|in_batch| self.time_of_message(status.message).min(in_batch)),
@@ -160,8 +160,8 @@ impl Shared {
         }
     }
 
-    /// Returns how long the present message has been seen, or the time since the last look if it is new.
-    /// Reading the clock for each message would cost more than handling it.
+    /// Estimates how long the current message has taken: the time since a check first saw it, or since the
+    /// last check if it is new. Reading the clock for each message would cost more than handling it.
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
         let (before, at) = *last_look;

@@ -12,7 +12,8 @@ use crate::consumer::Found;
 use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
-/// The most events that a batch reads, including skipped ones. Downstream consumers wait for its end.
+/// The maximum number of events that a batch reads, including skipped ones. Downstream consumers wait for the
+/// batch to end.
 const MAX_READ_EVENTS: Sequence = 4_096;
 
 /// What the recovery must know if the batch fails or panics.
@@ -127,7 +128,7 @@ impl<T: Task> Supervisor<T> {
         if begin < position {
             self.progress.set_replaying(position - next);
         } else {
-            // Before the position, so that whoever sees that also sees these.
+            // Updated before the position, so that a reader that sees the position also sees these counters.
             self.progress.add(counts.passed - self.handled.counts.passed, withheld);
             self.advance(Mark { position: next, counts });
             self.retry.reset();
@@ -166,7 +167,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Counts the events that retention has removed, and resumes at `first`. A state can't do without them.
+    /// Counts the events that retention has removed, and resumes at `first`. A task with state can't skip
+    /// them.
     fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
         let wanted = self.consumer.next;
         if self.has_state == Some(true) {

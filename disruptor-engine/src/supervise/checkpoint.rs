@@ -59,7 +59,8 @@ impl<T: Task> Supervisor<T> {
         self
     }
 
-    /// Starts the task. One with state gets its snapshot, and the consumer goes back to where that ends.
+    /// Starts the task. A task with state loads its snapshot, and the consumer rewinds to the snapshot's
+    /// sequence.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
         let has_state = self.task.start(self.handled.position)?;
         let restored = self.restore(has_state)?;
@@ -70,8 +71,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Returns the first event that the task's state lacks, or `None` if it has no state. A task that shows
-    /// none while it is empty has state all the same if it can load a snapshot.
+    /// Returns the first event that the task's state lacks, or `None` if it has no state. A task that reports
+    /// no state while it is empty still counts as stateful if it can load a snapshot.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         let snapshot = self.named.load_snapshot().map_err(|error| match error {
@@ -104,7 +105,7 @@ impl<T: Task> Supervisor<T> {
             return Ok(None);
         }
         if next > position {
-            // Whoever saved it didn't get to store the position.
+            // The run that saved the snapshot stopped before it stored the position.
             self.advance(Mark { position: next, counts: counts.fit(next) });
         }
         Ok(Some(next))

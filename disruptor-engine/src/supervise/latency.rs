@@ -9,19 +9,19 @@ use hdrhistogram::Histogram;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Latency {
-    /// Half of the messages came faster.
+    /// The median latency.
     pub p50: Duration,
-    /// 99 % of the messages came faster.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// 99.9 % of the messages came faster.
+    /// The 99.9th percentile.
     pub p999: Duration,
-    /// The slowest message.
+    /// The maximum latency.
     pub max: Duration,
     /// The number of sampled messages.
     pub samples: u64,
 }
 
-/// Longer latencies count as this one.
+/// Longer latencies are clamped to this value.
 const MAX_LATENCY: Duration = Duration::from_secs(3600);
 
 /// The distribution of latencies, accurate to 1 %.

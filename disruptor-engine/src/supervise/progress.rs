@@ -1,4 +1,4 @@
-//! What the thread of an agent or a stage tells others.
+//! The live counters that the thread of an agent or a stage exposes.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -27,7 +27,7 @@ pub struct Progress {
     /// The number of events that a replay still has to read.
     replaying: AtomicU64,
     life: Mutex<Life>,
-    /// Announces changes of `life`, and of what else its waiters check.
+    /// Signals changes of `life`, and of any other condition that its waiters check.
     changed: Condvar,
     /// All latencies, and the last one.
     latencies: Mutex<(LatencyHistogram, Option<Duration>)>,
@@ -155,7 +155,7 @@ impl Progress {
         lock(&self.life).is_starting
     }
 
-    /// Records that so many events had this latency.
+    /// Records this latency for a number of events.
     pub fn measure(&self, latency: Duration, events: u64) {
         let mut latencies = lock(&self.latencies);
         latencies.0.record(latency, events);

@@ -1,4 +1,4 @@
-//! The retry policy: when to try again, and when to give up on an event.
+//! The retry policy: when to retry, and when to give up on an event.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,7 +9,7 @@ use disruptor_runtime::Sequence;
 
 use crate::backoff::Backoff;
 
-/// The longest delay before a retry, whatever is asked for.
+/// The cap on the delay before a retry, whatever delay is requested.
 const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Why events can't be handled now.
@@ -26,7 +26,7 @@ pub enum Failure {
     Rewind(String),
     /// Somebody must intervene, as the text says. Until then, this is retried like [`Wait`](Self::Wait).
     Halt(String),
-    /// The inner failure, with the shortest delay before the retry.
+    /// The inner failure, with the minimum delay before the retry.
     RetryAfter(Duration, Box<Self>),
 }
 
@@ -68,7 +68,7 @@ impl Failure {
     }
 }
 
-/// Makes an error of the stream a reason to wait.
+/// Converts a stream error into a failure that is retried without limit.
 pub(super) fn wait(error: impl Display) -> Failure {
     Failure::Wait(error.to_string())
 }

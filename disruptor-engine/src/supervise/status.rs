@@ -58,7 +58,7 @@ pub struct Status {
     pub dead: u64,
     /// The reason of its last failure.
     pub last_error: Option<String>,
-    /// Why it can't go on until somebody intervenes, and the way out.
+    /// Why it can't continue until an operator intervenes, and how to fix that.
     pub halted: Option<String>,
     /// The number of messages in an agent's [outbox](crate::AgentOptions::outbox).
     pub outbox: usize,
@@ -71,6 +71,6 @@ pub struct Status {
     /// The time from publishing an event until an agent gets it, or until a stage has handled it.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub histogram: LatencyHistogram,
-    /// What an agent's thread has used. Only Linux tells.
+    /// The resource usage of an agent's thread. Only available on Linux.
     pub thread: Option<ThreadUsage>,
 }

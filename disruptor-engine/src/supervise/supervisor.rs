@@ -32,7 +32,8 @@ pub enum Step {
 /// It has no thread of its own: call [`run`](Self::run) on one, or schedule its [steps](Self::step).
 pub struct Supervisor<T> {
     pub(super) task: T,
-    /// Its next sequence is the position, or less during a replay, or more during a batch.
+    /// Its next sequence equals the position, except that it is lower during a replay and higher during a
+    /// batch.
     pub(super) consumer: Consumer,
     pub(super) named: Arc<Named>,
     pub(super) progress: Arc<Progress>,

@@ -21,7 +21,7 @@ pub enum Taken {
     Rejected(String),
     /// It isn't meant for this task, and takes no room in the batch.
     Skipped,
-    /// The batch ends before it, and it comes again.
+    /// The batch ends before it, and it is redelivered.
     Deferred,
 }
 
@@ -40,7 +40,7 @@ pub enum Plan {
 }
 
 /// Handles the events of a stream in batches: [`begin`](Self::begin), [`take`](Self::take) for each event,
-/// then [`finish`](Self::finish). If any of them fails or panics, the batch comes again.
+/// then [`finish`](Self::finish). If any of them fails or panics, the batch is retried.
 ///
 /// Each method that can fail returns a [`Failure`], which says how to retry.
 pub trait Task {
@@ -72,7 +72,7 @@ pub trait Task {
         Ok(Vec::new())
     }
 
-    /// Learns that the event which has just failed became a dead letter.
+    /// Called when the event that has just failed became a dead letter.
     fn gave_up(&mut self, _reason: &str) {}
 
     /// Returns how soon [`begin`](Self::begin) must be called again if no event comes.
@@ -86,6 +86,6 @@ pub trait Task {
     /// Makes the effects of all finished batches durable, before their position is stored.
     fn sync(&mut self) -> Result<(), Failure>;
 
-    /// Learns that this position is stored.
+    /// Called once this position is stored.
     fn stored(&mut self, position: Sequence);
 }

@@ -1,4 +1,4 @@
-//! What a thread or the process uses, as Linux reports it.
+//! The resource usage of a thread or the process, as Linux reports it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,12 +9,11 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ThreadUsage {
-    /// The processor time.
+    /// The CPU time.
     pub processor: Duration,
     /// How often the thread gave up its core to wait.
     pub waits: u64,
-    /// How often the system gave the thread's core to another thread. For an agent with a core of its own,
-    /// this should hardly grow.
+    /// How often the OS preempted the thread. For an agent with a dedicated core, this should hardly grow.
     pub preemptions: u64,
 }
 
@@ -22,7 +21,7 @@ pub struct ThreadUsage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct ProcessUsage {
-    /// The processor time of all threads so far, to the nanosecond.
+    /// The CPU time of all threads so far, to the nanosecond.
     pub processor: Duration,
     /// The memory that is in use now, in bytes.
     pub memory: u64,
@@ -43,7 +42,7 @@ impl ThreadFiles {
         }
     }
 
-    /// Returns what the thread has used, or `None` if it has ended or the system doesn't tell.
+    /// Returns the thread's usage, or `None` if it has exited or the OS doesn't report it.
     pub(crate) fn read(&self) -> Option<ThreadUsage> {
         let files = self.0.get()?;
         let status = fs::read_to_string(files.join("status")).ok()?;
@@ -56,7 +55,7 @@ impl ThreadFiles {
 }
 
 impl ProcessUsage {
-    /// Returns what this process uses, or `None` if the system doesn't tell.
+    /// Returns this process's usage, or `None` if the OS doesn't report it.
     pub(crate) fn now() -> Option<Self> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let threads = fs::read_dir("/proc/self/task").ok()?.flatten();

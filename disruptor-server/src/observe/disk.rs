@@ -19,7 +19,7 @@ pub(super) struct DiskUse {
     pub(super) bytes_by_source: BTreeMap<String, u64>,
 }
 
-/// Returns the space on the disk that has this directory, if the system tells it.
+/// Returns the space on the disk that holds this directory, if the OS reports it.
 pub(super) fn space(directory: &Path) -> Option<Space> {
     let system = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);

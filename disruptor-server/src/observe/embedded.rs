@@ -16,7 +16,8 @@ use super::source::{Sample, Source, StageSample};
 /// The name of the first engine that wasn't given one. Later ones get `-2`, `-3` and so on.
 const ENGINE_NAME: &str = "agents";
 
-/// Follows the name of an embedded source while a served pipeline has the same. Neither name can have a dot.
+/// Appended to the name of an embedded source while a served pipeline has the same name. Neither name can
+/// contain a dot.
 const CLASH_SUFFIX: &str = ".embedded";
 
 /// An engine, whatever the type of its messages is.

@@ -40,13 +40,13 @@ struct Scrape {
 /// A metric's name after `disruptor_`, its help text, and how it is read.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-/// The same for one that is read from two values.
+/// Like [`Metric`], for a metric that is read from two values.
 type PairMetric<A, B> = (&'static str, &'static str, fn(&A, &B) -> u64);
 
 type Labels = Vec<(&'static str, String)>;
 
 const PIPELINES: [Metric<PipelineStatus>; 2] = [
-    ("pipeline_events_total", "Events that the pipeline has taken", |it| it.events),
+    ("pipeline_events_total", "Events that the pipeline has accepted", |it| it.events),
     ("pipeline_available", "1 while the pipeline takes events", |it| {
         let has_ended = it.state == PipelineState::Stopped && !it.source.is_served();
         (it.state != PipelineState::Unavailable && !has_ended).into()
@@ -66,9 +66,9 @@ const STAGES: [PairMetric<StageStatus, StageSample>; 8] = [
 
 const INPUTS: [Metric<InputStatus>; 4] = [
     ("input_events_total", "Events that the input published", |it| it.events),
-    ("input_skipped_total", "Lines, rows or files that the input passed over", |it| it.skipped),
+    ("input_skipped_total", "Lines, rows or files that the input skipped", |it| it.skipped),
     ("input_problems", "Files that the input can't read", |it| it.problems.len() as u64),
-    ("input_available", "0 while the input waits for a remedy or has failed", |it| {
+    ("input_available", "0 while the input is blocked by an error or has failed", |it| {
         (!matches!(it.state(), InputState::Waiting | InputState::Failed)).into()
     }),
 ];
@@ -78,7 +78,7 @@ const REPLICAS: [PairMetric<Status, Details>; 6] = [
         (it.role == Role::Leader).into()
     }),
     ("replication_has_leader", "1 while this server knows a leader", |it, _| it.leader.is_some().into()),
-    ("replication_epoch", "Rises with each leader", |it, _| it.epoch),
+    ("replication_epoch", "Increases with each new leader", |it, _| it.epoch),
     ("replication_lag_events", "Events that this server's replica is behind", |it, _| it.lag),
     ("replication_voters", "Replicas that count for the majority", |_, it| it.voters.len() as u64),
     ("replication_failovers_total", "Changes of leader that this server has seen", |_, it| it.failovers),

@@ -43,7 +43,7 @@ pub(crate) use watch::Watch;
 /// The file with the history, in the data directory. No pipeline can have this name.
 const HISTORY_FILE: &str = "history.json";
 
-/// Knows how all sources are doing, and how they did.
+/// Tracks the current state and the history of all sources.
 pub(crate) struct Observer {
     pipelines: Arc<Pipelines>,
     cluster: Option<Arc<Cluster>>,
@@ -60,7 +60,7 @@ pub(crate) struct Observer {
 impl Observer {
     /// Reads the history that an earlier run has saved.
     pub(crate) fn open(pipelines: Arc<Pipelines>, cluster: Option<Arc<Cluster>>, embedded: Embedded) -> Self {
-        // Without its history, the server works as well.
+        // The server also works without its history.
         let history = History::open(&pipelines.directory().join(HISTORY_FILE)).unwrap_or_default();
         Self {
             pipelines,

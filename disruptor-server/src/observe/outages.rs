@@ -1,5 +1,5 @@
-//! Decides which pipelines take no events at this server. Health, states, metrics and alerts all ask here, so
-//! that they agree.
+//! Decides which pipelines accept no events on this server. Health, states, metrics and alerts all use this,
+//! so that they agree.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -51,13 +51,14 @@ impl Outages {
 /// Remembers since when replicated pipelines don't work.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
-    /// When the grace of each ends, or `None` while it works. There is no map before the first look.
+    /// When each pipeline's grace period ends, or `None` while it works. There is no map before the first
+    /// check.
     deadlines: Mutex<Option<BTreeMap<String, Option<Instant>>>>,
 }
 
 impl Detector {
-    /// Returns the present outages. The grace counts from the first call that sees a problem, so a server of
-    /// a cluster calls this often.
+    /// Returns the current outages. The grace period starts at the first call that sees a problem, so a
+    /// clustered server calls this often.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let mut replicated = BTreeMap::new();
         if let Some(cluster) = cluster {
@@ -87,7 +88,7 @@ impl Detector {
         outages
     }
 
-    /// Leaves out the problems of replicated pipelines that are still within their grace.
+    /// Omits the problems of replicated pipelines that are still within their grace period.
     fn judge(
         &self,
         mut replicated: BTreeMap<String, Option<String>>,
@@ -95,7 +96,7 @@ impl Detector {
         now: Instant,
     ) -> Outages {
         let mut deadlines = lock(&self.deadlines);
-        // A server that has just started gets no requests before it works.
+        // A server that has just started has no grace period, so that it gets no requests until it works.
         let grace = if deadlines.is_some() { GRACE } else { Duration::ZERO };
         let before = deadlines.take().unwrap_or_default();
         let (deadlines, mut outages) = (deadlines.insert(BTreeMap::new()), BTreeMap::new());

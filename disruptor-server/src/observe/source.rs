@@ -80,7 +80,7 @@ impl Source for Hosted {
     }
 }
 
-/// Removes the login and the query from a URL.
+/// Removes the credentials and the query from a URL.
 fn without_secrets(url: &str) -> String {
     let url = url.split('?').next().unwrap_or_default();
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };

@@ -1,4 +1,4 @@
-//! The thread that evaluates the alerts, records the history and measures disk use while nobody asks.
+//! The background thread that evaluates the alerts, records the history and measures disk use.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -20,7 +20,7 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 /// of the history is due.
 const IDLE_RATIO: u32 = 50;
 
-/// How often a server of a cluster looks for outages, so that it knows when each began.
+/// How often a clustered server checks for outages, so that it knows when each began.
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);

@@ -71,8 +71,8 @@ impl<M: MessageType> Ring<M> {
         self.publisher().publish_control(agent, control)
     }
 
-    /// Waits until the agents have handled all messages, also those that they publish themselves. Then ends
-    /// the ring. Returns false if the deadline comes first.
+    /// Waits until the agents have handled all messages, including those that they publish themselves, and
+    /// then closes the ring. Returns false if the deadline passes first.
     pub(super) fn drain(&self, agents: &[Arc<Shared>], deadline: Instant) -> bool {
         const PAUSE: Duration = Duration::from_millis(1);
         while !self.is_idle(agents) {
@@ -85,8 +85,8 @@ impl<M: MessageType> Ring<M> {
         true
     }
 
-    /// Whether the agents have handled all messages, also those that they have published. Paused agents don't
-    /// count.
+    /// Whether the agents have handled all messages, including those that they have published. Paused agents
+    /// don't count.
     pub(super) fn is_idle(&self, agents: &[Arc<Shared>]) -> bool {
         let published = self.monitor.published();
         let is_done = |agent: &Shared| {
@@ -94,7 +94,7 @@ impl<M: MessageType> Ring<M> {
             matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped)
                 || progress.is_none_or(|it| it.backlog == 0) && agent.outbox() == 0
         };
-        // An agent that had nothing to do may have got a message from another one since.
+        // An idle agent may since have received a message from another agent.
         agents.iter().all(|agent| is_done(agent)) && self.monitor.published() == published
     }
 }

@@ -1,5 +1,5 @@
-//! What an engine in memory knows of some messages beside their content. It isn't in the slots, which then
-//! are as small as the messages: a slot travels between cores.
+//! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, which travel
+//! between cores and so should be no larger than the messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -11,8 +11,8 @@ use disruptor_runtime::Sequence;
 use super::super::control::Control;
 use crate::lock::lock;
 
-/// A publisher notes something after it has claimed the slot, and before it publishes the message. So the
-/// ring makes each note visible with its message, and all orderings here are Relaxed.
+/// A publisher writes a note after it has claimed the slot, and before it publishes the message. So the ring
+/// makes each note visible with its message, and all orderings here are Relaxed.
 #[derive(Debug)]
 pub(crate) struct Notes {
     pub(crate) started: Instant,
@@ -23,9 +23,10 @@ pub(crate) struct Notes {
     /// The control messages. Their slots have no message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
-    /// For each slot, its last message that followed from another one, and the first of those.
+    /// For each slot, the sequence of its last message that was caused by another, and the sequence of that
+    /// message's root.
     roots: Box<[(AtomicI64, AtomicI64)]>,
-    /// The number of such messages.
+    /// The number of messages that were caused by another.
     followers: AtomicU64,
 }
 
@@ -43,10 +44,10 @@ impl Notes {
         }
     }
 
-    /// Notes that a message is published at this time after `started`.
+    /// Records that a message is published at this time after `started`.
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
-        // Another publisher may have noted a later message.
+        // Another publisher may have recorded a later message.
         let place = samples.partition_point(|(noted, _)| *noted < sequence);
         samples.insert(place, (sequence, time.as_nanos() as u64));
         while samples.front().is_some_and(|(noted, _)| noted + self.roots.len() as Sequence <= sequence) {
@@ -83,7 +84,7 @@ impl Notes {
         next
     }
 
-    /// Returns how long before `now` a message was published, if that was noted.
+    /// Returns how long before `now` a message was published, if it was sampled.
     pub(crate) fn age(&self, sequence: Sequence, now: u64) -> Option<Duration> {
         if self.last_sample.load(Ordering::Relaxed) < sequence {
             return None;
@@ -93,7 +94,7 @@ impl Notes {
         Some(Duration::from_nanos(now.saturating_sub(samples[place].1)))
     }
 
-    /// Returns the control message in this place, and the agent that it is for.
+    /// Returns the control message at this sequence, and the agent that it is for.
     pub(crate) fn control(&self, sequence: Sequence) -> Option<(String, Control)> {
         if self.last_control.load(Ordering::Relaxed) < sequence {
             return None;
@@ -101,7 +102,7 @@ impl Notes {
         lock(&self.controls).get(&sequence).cloned()
     }
 
-    /// Returns the first of the messages from which this one follows, or its own sequence.
+    /// Returns the sequence of this message's root, which is its own sequence if nothing caused it.
     pub(crate) fn root(&self, sequence: Sequence) -> Sequence {
         if self.followers.load(Ordering::Relaxed) == 0 {
             return sequence;

@@ -12,10 +12,10 @@ use super::super::output::Root;
 use super::notes::Notes;
 use crate::{PublishError, Receipt};
 
-/// The shortest time between two samples in a dense stream.
+/// The minimum time between two samples in a busy stream.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The largest number of messages from one sample to the next.
+/// The maximum number of messages from one sample to the next.
 const LONGEST_INTERVAL: u32 = 1 << 14;
 
 /// Larger batches are published in parts of this size.
@@ -46,7 +46,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.producer.publish(|slot| *slot = message).ok()
     }
 
-    /// Publishes a message and notes its time.
+    /// Publishes a message and records its time.
     #[cold]
     fn publish_sample(&mut self, message: M) -> Option<Sequence> {
         self.publish_messages(1, std::iter::once(message)).ok()?.map(|last| last.sequence())

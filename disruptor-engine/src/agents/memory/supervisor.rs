@@ -1,4 +1,4 @@
-//! The thread of an agent in memory: gives it messages from the ring, and creates it anew when it fails.
+//! The thread of an in-memory agent: feeds it messages from the ring, and restarts it when it fails.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use super::super::shared::Shared;
 use super::{AgentPoller, Notes};
 use crate::supervise::{AgentState, Progress, catch};
 
-/// The number of messages that an agent handles at most before it reports its progress.
+/// The maximum number of messages that an agent handles before it reports its progress.
 const BATCH: usize = 1_024;
 
-/// The longest wait for a message. The ring wakes the agent when it ends.
+/// The timeout of the wait for a message. The ring wakes the agent when it closes.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
-/// The pause before another look at the ring while messages wait in the outbox.
+/// How often the ring is polled while messages wait in the outbox.
 const OUTBOX_PAUSE: Duration = Duration::from_micros(50);
 
 /// What the supervisor of one agent works with.
@@ -32,14 +32,14 @@ pub(crate) struct Place<M: MessageType> {
     pub(crate) route: Route<M>,
     pub(crate) output: Output<M>,
     pub(crate) shared: Arc<Shared>,
-    /// The agents before this one, direct or not. What they gave up on doesn't come here.
+    /// The agents directly or indirectly upstream. Their dead letters are withheld from this agent.
     pub(crate) before: Vec<Arc<Shared>>,
     /// The number of slots in the ring.
     pub(crate) ring: usize,
     pub(crate) notes: Arc<Notes>,
     /// The agent's last saved state.
     pub(crate) state: Option<Vec<u8>>,
-    /// A message that the agent has given up on, and that comes again, with the reason.
+    /// A dead-lettered message that the poller will deliver again, with the reason.
     pub(crate) dead: Option<(Sequence, String)>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn run<M: MessageType>(mut place: Place<M>, mut poller: AgentPoller<M
         }
         progress.restart();
     }
-    // Later agents no longer wait for this one, and get what it hasn't handled.
+    // Downstream agents no longer wait for this one, and receive the messages that it hasn't handled.
     drop(poller);
     progress.set_state(AgentState::Stopped);
 }
@@ -174,8 +174,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         is_simple: bool,
     ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
         move |message, sequence, _| {
-            // Everything but the usual case is in a function of its own, so that this one stays small enough
-            // for the compiler to put it into the loop.
+            // The uncommon cases are in a separate function, so that this one stays small enough to be
+            // inlined into the loop.
             if is_simple && sequence < self.next_note {
                 self.handle(message, sequence)?;
                 Ok(ControlFlow::Continue(()))
@@ -194,7 +194,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles a message that may be measured, filtered or given up, or that controls the agent.
+    /// Handles a message that may be sampled, filtered or dead-lettered, or that controls the agent.
     #[inline(never)]
     fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         const NEXT: ControlFlow<()> = ControlFlow::Continue(());
@@ -234,7 +234,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 }
 
-/// Whether the agent has given up on this message. The user's hook gets it then.
+/// Whether the agent has given up on this message. If so, this calls the user's hook.
 fn is_dead<M: MessageType>(
     dead: &mut Option<(Sequence, String)>,
     sequence: Sequence,
@@ -252,7 +252,7 @@ fn is_dead<M: MessageType>(
     true
 }
 
-/// Counts the messages of a batch, also if it ends with a panic.
+/// Counts the messages of a batch, even if it ends with a panic.
 struct Handled<'a> {
     name: &'a str,
     progress: &'a Progress,

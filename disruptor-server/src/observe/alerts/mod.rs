@@ -30,7 +30,8 @@ pub(super) struct Observed {
     pub(super) space: Option<Space>,
     /// The pipelines that another server leads. Their stages run there, and have their alerts there.
     pub(super) standbys: BTreeSet<String>,
-    /// What is wrong although events are taken, with the pipeline unless it is about the cluster.
+    /// Problems that don't stop events from being accepted, each with its pipeline unless it is about the
+    /// cluster.
     pub(super) warnings: Vec<(Option<String>, String)>,
     /// The replicas that were moved aside, with their pipelines.
     pub(super) moved_aside: Vec<(String, PathBuf)>,
@@ -40,10 +41,10 @@ pub(super) struct Observed {
     pub(super) cluster: Option<String>,
 }
 
-/// What tells an alert from all others: its kind, pipeline, stage and key.
+/// What identifies an alert: its kind, pipeline, stage and key.
 type Identity = (AlertKind, Option<String>, Option<String>, Option<String>);
 
-/// Remembers since when things are as they are.
+/// Tracks when each condition began.
 #[derive(Debug, Default)]
 pub(super) struct Alerts {
     first_seen: HashMap<Identity, SystemTime>,
@@ -53,18 +54,18 @@ pub(super) struct Alerts {
     losses: HashMap<(AlertKind, String, String), Losses>,
 }
 
-/// A counter of events that were passed over, and that nobody can settle as dead letters are.
+/// A counter of skipped events. Unlike dead letters, they can't be settled.
 #[derive(Clone, Copy, Debug, Default)]
 struct Losses {
     total: u64,
-    /// The part of them that the present alert is about.
+    /// How many of them the current alert is about.
     recent: u64,
     last: Option<Instant>,
 }
 
 impl Losses {
     fn update(self, total: u64, now: Instant) -> Self {
-        // A counter that falls has started again.
+        // A counter that decreases has been reset.
         let added = total.checked_sub(self.total).unwrap_or(total);
         let is_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
         let recent = added + if is_recent { self.recent } else { 0 };
@@ -85,7 +86,7 @@ impl Alerts {
             };
             status.inputs.iter().for_each(|input| count(AlertKind::Input, &input.name, input.skipped, 0));
             for stage in &status.stages {
-                // This counter survives restarts, so what it has at first is old.
+                // This counter survives restarts, so its initial value isn't a new loss.
                 count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
                 if !status.source.is_served() {
                     count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
@@ -108,7 +109,7 @@ impl Alerts {
         self.to_alerts(found, now)
     }
 
-    /// Judges the last observation with a caller's limits. No other caller notices.
+    /// Evaluates the last observation with a caller's limits, without affecting other callers.
     pub(super) fn judge(
         &self,
         observed: &Observed,

@@ -16,7 +16,7 @@ use crate::observe::outages::{CLUSTER, Cause, Outage};
 /// What a rule has found: an alert that lacks its time.
 pub(super) struct Finding {
     pub(super) alert: Alert,
-    /// Since when, if the rule knows better than by having seen it first.
+    /// When the condition began, if the rule knows. The default is when it was first seen.
     pub(super) since: Option<SystemTime>,
     /// Tells findings about the same subject apart.
     key: Option<String>,
@@ -86,7 +86,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
         (PipelineState::Stopped, true) => (
             Warning,
             AlertKind::Stopped,
-            "Its stages were stopped. It still takes events, and they wait".to_owned(),
+            "Its stages were stopped. It still accepts events, which queue up".to_owned(),
             format!("Start them when you are ready: disruptor pipeline start {}", status.name),
         ),
         (PipelineState::Stopped, false) => (
@@ -114,7 +114,7 @@ pub(super) fn cluster(reason: &str) -> Finding {
 
 pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
     let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
-    let help = "Events are still taken. Remove the cause before another failure comes on top of it.";
+    let help = "Events are still accepted. Fix the cause before a second failure occurs.";
     let mut finding = Finding::new(Warning, kind, text.to_owned(), help);
     (finding.alert.pipeline, finding.key) = (pipeline.map(str::to_owned), Some(text.to_owned()));
     finding

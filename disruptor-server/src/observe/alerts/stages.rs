@@ -58,7 +58,7 @@ impl Stage<'_> {
             _ => (
                 AlertKind::Failing,
                 format!("{name} keeps failing{}", self.error()),
-                format!("{} Events that keep failing may be given up on.", self.remedy()),
+                format!("{} Events that keep failing may become dead letters.", self.remedy()),
             ),
         };
         let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
@@ -83,14 +83,14 @@ impl Stage<'_> {
                 self.slow_help(),
             ),
             None if waiting < lag => {
-                (format!("{name} is {lag} events behind"), "Look at its upstream stages first.".to_owned())
+                (format!("{name} is {lag} events behind"), "Check its upstream stages first.".to_owned())
             }
             None => (format!("{name} is {lag} events behind"), self.slow_help()),
         };
         Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
     }
 
-    /// Reports for an embedded source what the state and the dead letters of a served pipeline tell.
+    /// Reports an embedded source's state and dead letters, which other rules cover for a served pipeline.
     fn embedded(&self) -> Option<Finding> {
         let (name, dead) = (&self.status.name, self.dead);
         let warning = |kind, text, help: &str| Finding::new(AlertLevel::Warning, kind, text, help);
@@ -133,7 +133,9 @@ impl Stage<'_> {
                     "Check whether {target} is slow. A shorter timeout ends such a request earlier."
                 );
             }
-            _ if !self.source.is_served() => "See what its thread waits for: it has the stage's name.",
+            _ if !self.source.is_served() => {
+                "Check what its thread is blocked on; the thread has the stage's name."
+            }
             (_, "file") => "Check whether its disk is full, slow or gone.",
             (_, "filter" | "map") => "Its filter takes very long for this event: use a simpler one.",
             _ => "See what the stage waits for. If it never ends, restart the server: no event is lost.",

@@ -32,9 +32,9 @@ const DAY: u64 = 720;
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pipelines: BTreeMap<String, Tracks>,
-    /// The step of the last look, or 0.
+    /// The step of the last sample, or 0.
     now: u64,
-    /// Whether counters can be compared with those of a look before.
+    /// Whether there is an earlier sample to compare counters with.
     has_looked: bool,
 }
 
@@ -51,7 +51,7 @@ struct Tracks {
 struct Track {
     hour: Series,
     day: Series,
-    /// The events and failures at the last look.
+    /// The events and failures at the last sample.
     last: Option<(u64, u64)>,
     /// The latencies up to then.
     latencies: Option<LatencyHistogram>,
@@ -67,7 +67,7 @@ impl Track {
         }
     }
 
-    /// Adds a point for what has changed since the last look.
+    /// Adds a point for what has changed since the last sample.
     fn look(&mut self, step: u64, seconds: f64, events: u64, failures: u64, point: Point, is_first: bool) {
         let last = self.last.or((!is_first).then_some((0, 0)));
         self.last = Some((events, failures));
@@ -82,7 +82,8 @@ impl Track {
 }
 
 impl History {
-    /// Returns the step to which a time belongs. Looks are a little late, or early if the clock was set.
+    /// Returns the step to which a time belongs. Samples are slightly late, or early if the clock was
+    /// adjusted.
     fn step(time: SystemTime) -> u64 {
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP / 2) / STEP
     }
@@ -102,7 +103,7 @@ impl History {
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         for sample @ Sample { status, .. } in samples.iter().filter(|sample| !sample.is_closed) {
-            // A served pipeline that is new began with nothing. An embedded one may have run for long.
+            // A new served pipeline starts from zero. An embedded one may have been running for a long time.
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
             tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);
@@ -139,7 +140,7 @@ mod tests {
         Sample { stages: vec![Default::default()], ..Sample::new(status) }
     }
 
-    /// Looks every 10 seconds, while 1,000 events come and 900 are handled each time.
+    /// Samples every 10 seconds, while 1,000 events arrive and 900 are handled each time.
     fn history(looks: u64) -> History {
         let mut history = History::default();
         for look in 0..looks {

@@ -1,19 +1,19 @@
-//! The points as clients get them: a list for each figure, so that a chart takes it as it is.
+//! The points as clients get them: one series for each metric, ready to be charted.
 
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
 use super::series::{Point, Series};
 use super::{DAY, HOUR, History, MERGED, STEP, Track, Tracks, time_of};
 
-/// The steps that an answer has.
+/// The steps in a response.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     span: Span,
     /// The first step of the series.
     first: u64,
-    /// The number of steps of the series that are one in the answer.
+    /// The number of steps of the series that are merged into one step of the response.
     merged: u64,
-    /// The number of steps in the answer.
+    /// The number of steps in the response.
     count: u64,
 }
 
@@ -33,7 +33,7 @@ impl Frame {
     }
 
     fn start(&self) -> String {
-        // A step has the number of its end.
+        // A step is numbered by its end.
         let start = self.first.saturating_sub(1) * self.step() / self.merged;
         humantime::format_rfc3339_seconds(time_of(start)).to_string()
     }
@@ -58,7 +58,7 @@ impl History {
     /// Returns what a pipeline did, with at most this number of points.
     pub(crate) fn pipeline(&self, name: &str, span: Span, points: Option<u64>) -> PipelineHistory {
         let (frame, empty) = (Frame::new(self, span, points), Tracks::default());
-        // A new pipeline has no points before the next look.
+        // A new pipeline has no points until the next sample.
         let tracks = self.pipelines.get(name).unwrap_or(&empty);
         let stage = |(name, track): (&String, &Track)| {
             let points = frame.points(track);

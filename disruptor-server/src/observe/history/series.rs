@@ -1,4 +1,4 @@
-//! Points in equal steps of time. Equal ones in a row take the room of one, so that idle pipelines take none.
+//! Points at regular intervals. They are run-length encoded, so idle pipelines take almost no memory.
 
 use std::collections::VecDeque;
 use std::iter::repeat_n;
@@ -7,21 +7,21 @@ use std::ops::RangeInclusive;
 /// What happened in a step of time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Point {
-    /// The events in a second.
+    /// Events per second.
     pub(super) rate: f32,
     /// The events that waited at the end.
     pub(super) backlog: f32,
-    /// The time that half of the events took at most, in seconds, or 0 if there was none.
+    /// The median latency in seconds, or 0 if there were no events.
     pub(super) p50: f32,
-    /// The same for 99 % of the events.
+    /// The p99 latency, likewise.
     pub(super) p99: f32,
     /// The events that failed.
     pub(super) failed: f32,
 }
 
 impl Point {
-    /// Makes one point of several in a row: with the mean rate, the largest backlog and latencies, and all
-    /// failures. Returns `None` if nothing is known of the whole time.
+    /// Merges consecutive points into one, with their mean rate, maximum backlog and latencies, and total
+    /// failures. Returns `None` if there is no data for the whole period.
     pub(super) fn merge(points: impl Iterator<Item = Option<Self>>) -> Option<Self> {
         let (mut merged, mut count) = (Self::default(), 0.0);
         for point in points.flatten() {
@@ -37,7 +37,7 @@ impl Point {
     }
 }
 
-/// Rounds a number to four digits, so that it is short in texts.
+/// Rounds a number to four digits, so that it serializes compactly.
 pub(super) fn rounded(number: f64) -> f32 {
     if number == 0.0 || !number.is_finite() {
         return 0.0;
@@ -47,7 +47,7 @@ pub(super) fn rounded(number: f64) -> f32 {
     ((number * factor).round() / factor) as f32
 }
 
-/// Equal points in a row. Nothing is known of the time without a point.
+/// A run of equal points. A run without a point is a period with no data.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Run {
     pub(super) point: Option<Point>,
@@ -128,7 +128,7 @@ impl Series {
         repeat_n(None, before as usize).chain(known).chain(std::iter::repeat(None)).take(count as usize)
     }
 
-    /// Puts the points together again that [`runs`](Self::runs) has returned.
+    /// Rebuilds a series from what [`runs`](Self::runs) returned.
     pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, most: u64) -> Self {
         let mut series = Self::default();
         for run in runs {
@@ -165,7 +165,8 @@ mod tests {
     }
 
     proptest! {
-        /// A list of all points, with the clock going on, back and far ahead, is what the series must equal.
+        /// The series must equal a plain list of all points, while the clock advances, goes back and jumps
+        /// ahead.
         #[test]
         fn a_series_is_the_same_as_a_plain_list(steps in prop::collection::vec((-3_i64..6, 0_u8..3), 1..60)) {
             let (mut series, mut plain, mut now) = (Series::default(), vec![None; 1_000], 500_usize);
