@@ -7,7 +7,7 @@ use crate::check::{is_value, skip_space};
 use crate::error::{Error, ErrorKind, Location};
 use crate::events::Events;
 use crate::lines::{End, Lines, is_closed};
-use crate::options::{Format, Options};
+use crate::options::{Format, Options, Schema};
 use crate::table::{BATCH_FACTOR, Table, looks_like_header};
 use crate::values::{Values, is_unfinished};
 
@@ -114,6 +114,12 @@ impl Decoder {
             Layout::Table(_) => Some(Format::Csv),
             Layout::Unknown(_) | Layout::Failed => None,
         }
+    }
+
+    /// Returns what a table has shown about itself so far.
+    #[must_use]
+    pub fn schema(&self) -> Option<Schema> {
+        if let Layout::Table(table) = &self.layout { table.schema() } else { None }
     }
 
     /// Adds a chunk.

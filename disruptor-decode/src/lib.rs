@@ -36,4 +36,4 @@ pub use compression::{Decompressed, decompress};
 pub use decoder::{Decoder, decode};
 pub use error::{Error, ErrorKind};
 pub use events::{Events, Part};
-pub use options::{ColumnType, CsvOptions, DecimalMark, Format, Options, Syntax};
+pub use options::{ColumnType, CsvOptions, DecimalMark, Format, Options, Schema, Syntax};

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 /// How the input is split into events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -69,6 +71,16 @@ pub struct CsvOptions {
     pub(crate) decimal: Option<DecimalMark>,
     pub(crate) types: BTreeMap<String, ColumnType>,
     pub(crate) syntax: Syntax,
+    pub(crate) predecessor: Option<Schema>,
+}
+
+/// What a table has shown about itself: its names, types, separator and decimal mark.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schema {
+    pub(crate) columns: Vec<(String, Option<ColumnType>)>,
+    pub(crate) separator: Option<u8>,
+    pub(crate) mark: Option<DecimalMark>,
+    pub(crate) quotes_all: Option<bool>,
 }
 
 /// The syntax in which users write [`CsvOptions`]. Hints in errors use the same syntax.
@@ -123,6 +135,11 @@ impl CsvOptions {
         Ok(())
     }
 
+    /// Sets the table that this one continues if it has no header, as a log does after its rotation.
+    pub fn set_predecessor(&mut self, schema: Schema) {
+        self.predecessor = Some(schema);
+    }
+
     /// Sets the decimal mark.
     pub fn set_decimal(&mut self, mark: DecimalMark) {
         self.decimal = Some(mark);
@@ -154,7 +171,8 @@ impl CsvOptions {
 }
 
 /// The JSON type of a column's values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ColumnType {
     /// Strings.
@@ -179,7 +197,8 @@ impl FromStr for ColumnType {
 }
 
 /// The character before the fraction of a number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum DecimalMark {
     /// `1,200.75`

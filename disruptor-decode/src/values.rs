@@ -62,6 +62,11 @@ impl Values {
                 (State::Outside, b'[') if self.unrolls_arrays => (begin + 1, State::AfterBracket),
                 (State::AfterBracket | State::AfterElement, b']') => (begin + 1, State::Outside),
                 (State::AfterElement, b',') => (begin + 1, State::AfterComma),
+                (State::AfterElement, b'{') if location(self.at, begin).bytes == 0 => {
+                    // These are lines, after one that was cut off.
+                    error = Some(syntax(location(self.at, begin), "the array above isn't closed"));
+                    (begin, State::Outside)
+                }
                 (State::AfterElement, _) => {
                     error = Some(syntax(location(self.at, begin), "expected `,` or `]`").fatal());
                     break;

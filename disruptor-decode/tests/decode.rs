@@ -102,6 +102,7 @@ fn errors_have_their_location_and_decoding_continues_after_them() {
     json("{\"cut\":1,\n{}\n{}\n", &["!line 2, column 1", "{}", "{}"]);
     json("[\n{},\n {]\n{}", &["{}", "!line 3, column 3"]);
     json("[\n{} {}]", &["{}", "!line 2, column 4: this isn't JSON: expected `,` or `]`"]);
+    json("[1,\n{}\n{}\n", &["1", "{}", "!line 3, column 1", "{}"]);
     json("[\n{},", &["{}", "!line 2, column 4: this isn't JSON: the array isn't closed"]);
     let deep = "[".repeat(129) + &"]".repeat(129);
     check(Format::Ndjson, &deep, &["!line 1: this JSON is nested more than 128 levels deep"]);
@@ -185,6 +186,8 @@ fn rows_are_the_same_objects_however_the_table_is_saved() {
         check(Format::Detect, text, &expected);
     }
     check(Format::Detect, "email\na@example.com\n", &[r#"{"email":"a@example.com"}"#]);
+    check(Format::Csv, "a\n\"\"\n\n2\n", &[r#"{"a":null}"#, r#"{"a":2}"#]);
+    check(Format::Csv, "sep=;\na;2026\nsep=;\na;2026\n1;2\n", &[r#"{"a":1,"2026":2}"#]);
     check(Format::Detect, ",a\n0,1\n", &[r#"{"index":0,"a":1}"#]);
     check(Format::Csv, "\"a,\nb\";c\n\"x\r\ny\";2\n", &[r#"{"a,\nb":"x\r\ny","c":2}"#]);
     check(Format::Detect, "hello world\n", &["!line 1, column 1: this isn't JSON"]);
@@ -260,7 +263,8 @@ fn malformed_rows_are_refused_and_swallow_no_others() {
     check(Format::Csv, "Orders\na;b\n", &["!line 2: the header has 1 column, but this row has separators"]);
     check(Format::Csv, "a,a\n1,2\n", &["!line 1: two columns are named `a`"]);
     check(Format::Csv, "a,,b\n", &["!line 1: column 2 has no name"]);
-    check(Format::Csv, "1,2\n3,4\n", &["!line 1: the table has no header"]);
+    check(Format::Csv, "x,2\ny,4\n", &["!line 1: the table seems to have no header: `2` is a number"]);
+    check(Format::Csv, "a,b\nb,a\nq,p\n", &["!line 2: this is the header again"]);
     let mut small = Options::new(Format::Csv);
     small.max_event_bytes = 8;
     check_with(&small, "a,b\n\"y,2\nx,1\nz,3\n", &["!line 2: this row has more than 8", first, last]);
@@ -273,6 +277,18 @@ fn table_that_expands_a_lot_comes_in_batches_or_is_refused() {
     let table = format!("longname\n{}", "1\n".repeat(100));
     check_with(&small, &table, &[r#"{"longname":1}"#; 100]);
     assert!(decode(table.into(), small).expect_err("too large").text.contains("more than 128 bytes"));
+}
+
+#[test]
+fn table_without_a_header_continues_its_predecessor() {
+    let mut options = Options::new(Format::Csv);
+    let mut decoder = Decoder::new(options.clone());
+    decoder.push("sku;price\nA1;12,5\n".into());
+    drain(&mut decoder);
+    options.csv.set_predecessor(decoder.schema().expect("a table"));
+    check_with(&options, "7;1.200\n", &[r#"{"sku":"7","price":1200}"#]);
+    check_with(&options, "sku;cost\n7;1\n", &[r#"{"sku":7,"cost":1}"#]);
+    check_with(&options, "id;cost\n7;1\n", &[r#"{"id":7,"cost":1}"#]);
 }
 
 #[test]

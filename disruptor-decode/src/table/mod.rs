@@ -13,7 +13,7 @@ use crate::check::is_value;
 use crate::error::{Error, Location};
 use crate::events::Events;
 use crate::lines::{BOM, End, Step};
-use crate::options::{CsvOptions, DecimalMark};
+use crate::options::{CsvOptions, DecimalMark, Schema};
 use number::Number;
 use row::{Cell, RowError, RowReader};
 use types::Columns;
@@ -40,6 +40,10 @@ impl Table {
     pub(crate) fn new(options: CsvOptions, lines_before: u64) -> Self {
         let at = Location::after_lines(lines_before);
         Self { options, reader: None, columns: None, at, is_after_cr: false, is_discarding: false }
+    }
+
+    pub(crate) fn schema(&self) -> Option<Schema> {
+        self.columns.as_ref().map(Columns::schema)
     }
 
     /// Splits the input up to its first error.
@@ -91,17 +95,20 @@ impl Table {
         if line_break.is_none() && end < End::Flushed && line.len() <= max_bytes {
             return Ok(None);
         }
-        if self.reader.is_none() {
-            // Excel may name the separator on a line before the header.
-            if let [b's', b'e', b'p', b'=', separator] = line {
-                self.options.separator.get_or_insert(*separator);
-                return Ok(Some(line.len()));
-            }
-            if line.trim_ascii().is_empty() {
-                return Ok(Some(line.len()));
-            }
+        // Excel may name the separator on a line before the header, also in each of several joined files.
+        if let [b's', b'e', b'p', b'=', separator] = line {
+            self.options.separator.get_or_insert(*separator);
+            return Ok(Some(line.len()));
         }
-        let separator = || self.options.separator.or_else(|| find_separator(text));
+        if self.reader.is_none() && line.trim_ascii().is_empty() {
+            return Ok(Some(line.len()));
+        }
+        let separator = || {
+            // A row with decimal commas may have more of those than of separators.
+            let line_has = |separator: &u8| line.contains(separator);
+            let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
+            self.options.separator.or(before.filter(|it| *it != b',')).or_else(|| find_separator(text))
+        };
         let reader = self.reader.get_or_insert_with(|| RowReader::new(separator()));
         let number = self.at.lines + 1;
         let locate = |error: Error| Error { text: format!("line {number}: {}", error.text), ..error };
@@ -130,12 +137,20 @@ impl Table {
                 ));
             }
         };
+        // In a table with one column, `""` is how a missing value differs from a blank line.
+        let is_null = self.columns.is_some() && separator.is_none() && cells[0].is_quoted;
         let result = match &mut self.columns {
-            _ if cells.iter().all(|cell| cell.text.trim().is_empty()) => Ok(()),
-            None => header(&cells).and_then(|names| {
-                self.columns = Some(Columns::new(names, &cells, separator, &self.options)?);
-                Ok(())
-            }),
+            _ if !is_null && cells.iter().all(|cell| cell.text.trim().is_empty()) => Ok(()),
+            None => {
+                self.columns = Columns::continued(&cells, separator, &self.options, json);
+                match self.columns {
+                    Some(_) => Ok(()),
+                    None => header(&cells, &self.options).and_then(|names| {
+                        self.columns = Some(Columns::new(names, &cells, separator, &self.options)?);
+                        Ok(())
+                    }),
+                }
+            }
             Some(columns) => columns.write(&cells, json),
         };
         result.map(|()| Some(length)).map_err(|error| (locate(error), length))
@@ -165,14 +180,23 @@ pub(crate) fn looks_like_header(line: &[u8]) -> bool {
 }
 
 /// Returns the names of the columns.
-fn header(cells: &[Cell<'_>]) -> Result<Vec<String>, Error> {
+fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error> {
     let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
     // Some programs end each row with a separator.
     while names.pop_if(|name| name.is_empty()).is_some() {}
     let help = "begin the table with a header that names each column once";
-    let is_number = |name: &&str| Number::parse(name, DecimalMark::Point).is_some();
-    if names.iter().all(is_number) {
-        return Err(Error::invalid("the table has no header").help(help));
+    let is_number = |cell: &&Cell<'_>| {
+        let is_year = cell.text.parse().is_ok_and(|year: u16| (1900..=2100).contains(&year));
+        let parse = |mark| Number::parse(cell.text, mark).is_some();
+        !cell.is_quoted && !is_year && (parse(DecimalMark::Point) || parse(DecimalMark::Comma))
+    };
+    // pandas numbers the columns that have no names. Whoever gives a type to a number means it as a name.
+    let is_meant =
+        names[0].is_empty() || cells.iter().filter(is_number).any(|it| options.types.contains_key(it.text));
+    if let Some(number) = cells.iter().find(is_number).filter(|_| !is_meant) {
+        let text = format!("the table seems to have no header: `{}` is a number", number.text);
+        let option = options.syntax.types(number.text, "number");
+        return Err(Error::invalid(text).help(format!("{help}, or add {option} if it is a name")));
     }
     // pandas and R export their row labels without a name.
     if names[0].is_empty() && !names.contains(&"index") {

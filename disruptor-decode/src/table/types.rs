@@ -7,7 +7,7 @@ use super::number::Number;
 use super::row::Cell;
 use crate::error::{Error, ErrorKind};
 use crate::options::DecimalMark::{Comma, Point};
-use crate::options::{ColumnType, CsvOptions, DecimalMark, Syntax};
+use crate::options::{ColumnType, CsvOptions, DecimalMark, Schema, Syntax};
 
 /// How much of a value an error quotes.
 const MAX_QUOTED_CHARS: usize = 60;
@@ -77,14 +77,47 @@ impl Columns {
         })
     }
 
+    /// Appends a first row, if it isn't a header but continues the table before this one: it has none of its
+    /// names, and fits its types.
+    pub(super) fn continued(
+        cells: &[Cell<'_>],
+        separator: Option<u8>,
+        options: &CsvOptions,
+        json: &mut Vec<u8>,
+    ) -> Option<Self> {
+        let before = options.predecessor.as_ref().filter(|it| it.separator == separator)?;
+        let names: Vec<_> = before.columns.iter().map(|(name, _)| name.clone()).collect();
+        if cells.iter().any(|cell| names.iter().any(|name| name.eq_ignore_ascii_case(cell.text))) {
+            return None;
+        }
+        let mut columns = Self::new(names, &[], separator, options).ok()?;
+        (columns.mark, columns.quotes_all) = (options.decimal.or(before.mark), before.quotes_all);
+        for (column, (_, kind)) in columns.columns.iter_mut().zip(&before.columns) {
+            column.kind = column.kind.or(*kind);
+        }
+        let mut row = Vec::new();
+        columns.write(cells, &mut row).ok()?;
+        json.append(&mut row);
+        Some(columns)
+    }
+
+    pub(super) fn schema(&self) -> Schema {
+        let columns = self.columns.iter().map(|column| (column.name.clone(), column.kind)).collect();
+        Schema { columns, separator: self.separator, mark: self.mark, quotes_all: self.quotes_all }
+    }
+
     /// Appends a row as an object. A row with an error doesn't affect type inference.
     pub(super) fn write(&mut self, cells: &[Cell<'_>], json: &mut Vec<u8>) -> Result<(), Error> {
         self.check_width(cells)?;
         // Concatenated files repeat their header.
         if self.columns.len() > 1
-            && self.columns.iter().zip(cells).all(|(column, cell)| column.name == cell.text)
+            && self.columns.iter().all(|it| cells.iter().any(|cell| it.name == cell.text))
         {
-            return Ok(());
+            if self.columns.iter().zip(cells).all(|(column, cell)| column.name == cell.text) {
+                return Ok(());
+            }
+            let error = Error::invalid("this is the header again, with its columns in another order");
+            return Err(error.help("publish each table by itself").fatal());
         }
         let quotes_all = self.quotes_all.unwrap_or_else(|| are_all_quoted(cells));
         let kinds = self.columns.iter().zip(cells).map(|(column, cell)| match column.kind {

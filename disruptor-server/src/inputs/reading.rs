@@ -136,7 +136,10 @@ impl Reading {
     /// Skips an error if that is allowed and possible.
     fn fail(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
         let reason = format!("{}: {reason}", self.name);
-        if is_fatal || !self.skips_errors {
+        if is_fatal && self.skips_errors {
+            return Err(Stop::Error(format!("{reason} (this can't be skipped: the rest depends on it)")));
+        }
+        if !self.skips_errors {
             return Err(Stop::Error(reason));
         }
         feed.progress.skip(reason);

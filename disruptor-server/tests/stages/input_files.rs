@@ -182,6 +182,53 @@ fn copy_that_lacks_the_last_lines_is_not_read_again() {
 }
 
 #[test]
+fn table_keeps_its_header_through_rotation() {
+    within("a table keeps its header through rotation", || {
+        let mut rig = Rig::new();
+        rig.append("a.csv", "n,side\n1,buy\n");
+        rig.start("a.csv", "");
+        let rows = [1, 2, 3].map(|n| format!(r#"{{"n":{n},"side":"buy"}}"#));
+        rig.expect(&[&rows[0]]);
+        rig.while_down(|rig| rig.shell("mv a.csv a.csv.1; echo 2,buy > a.csv"));
+        rig.expect(&[&rows[0], &rows[1]]);
+        rig.while_down(|rig| rig.append("a.csv", "3,buy\n"));
+        rig.expect(&[&rows[0], &rows[1], &rows[2]]);
+    });
+}
+
+#[test]
+fn file_is_found_under_any_name_and_others_in_its_archive_are_left_alone() {
+    within("a file is found under any name, and others in its archive are left alone", || {
+        let mut rig = Rig::new();
+        rig.shell("mkdir old; echo 1 > a.log");
+        rig.start("*.log", "");
+        rig.expect(&["1"]);
+        rig.while_down(|rig| rig.shell("echo 2 >> a.log; mv a.log a.saved; echo 3 > a.log"));
+        rig.expect(&["1", "2", "3"]);
+        rig.while_down(|rig| {
+            rig.shell("echo 4 >> a.log; mv a.log old/a.log.1.old; echo 0 > old/b.log.1.old; echo 5 > a.log")
+        });
+        rig.expect(&["1", "2", "3", "4", "5"]);
+    });
+}
+
+#[test]
+fn edit_and_copy_that_are_not_published_are_reported() {
+    within("an edit and a copy that aren't published are reported", || {
+        let mut rig = Rig::new();
+        rig.shell("seq 10000 19999 > a.log");
+        rig.start("*.log", "");
+        rig.status(|status| status.events == 10_000);
+        let has_error =
+            |text| move |it: &InputStatus| it.last_error.as_ref().is_some_and(|it| it.contains(text));
+        rig.shell("sed -i s/15000/95000/ a.log");
+        rig.status(has_error("a.log was edited"));
+        rig.shell("head -n 2 a.log > b.log");
+        assert_eq!(rig.status(has_error("b.log has only what a.log has")).events, 10_000);
+    });
+}
+
+#[test]
 fn input_without_its_positions_reuses_no_ids() {
     within("an input without its positions reuses no ids", || {
         let mut rig = Rig::new();

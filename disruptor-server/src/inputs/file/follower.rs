@@ -195,6 +195,7 @@ impl Follower {
     /// Reports what was lost, and closes the files that were left.
     fn note_changes(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
         let progress = Arc::clone(&self.feed.progress);
+        scan.notes.iter().for_each(|note| progress.warn(note.clone()));
         scan.matches.skipped.iter().for_each(|reason| progress.skip(reason.clone()));
         for known in &mut self.known.files {
             let Some(earlier) = before.get(known.number).filter(|it| !it.is_gone && !it.is_left_out) else {
@@ -284,6 +285,10 @@ impl Follower {
         let mut tail = match tail {
             Some(tail) => tail,
             None => {
+                if self.known.inherit(number) {
+                    self.store().map_err(Failure::Io)?;
+                    self.positions.wait_for_replicas(&self.feed.progress).map_err(Failure::Io)?;
+                }
                 let known = self.known.get(number).expect("the scan has found it");
                 let (options, name) = (options(&self.input, known), entry.path.display().to_string());
                 let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);

@@ -1,16 +1,17 @@
 //! What an input stores about its files. `docs/reference/formats.md` describes the format.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime};
 
+use disruptor_decode::Schema;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
 use super::content::Fingerprint;
 use super::entry::{Entry, FileId, Time, Version, time};
-use super::listing::Archive;
+use super::listing::{Archive, without_suffix};
 use crate::auth::digest;
 
 /// How many files are remembered after they are gone.
@@ -50,6 +51,11 @@ pub(super) struct Known {
     /// The number and the checksum of the events that were published when reading paused.
     #[serde(default)]
     pub(super) published_checksum: Option<(u64, u32)>,
+    /// What its table has shown about itself, and what the table before it had when this one began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) schema: Option<Schema>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) inherited: Option<Schema>,
     /// The size on disk at which it was read to its end.
     pub(super) size: u64,
     /// Whether it isn't read, because it predates the input or is a copy.
@@ -161,6 +167,32 @@ impl AllKnown {
     pub(super) fn get(&mut self, number: u64) -> Option<&mut Known> {
         let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
         Some(&mut self.files[index])
+    }
+
+    /// Returns the names under which files were found first.
+    pub(super) fn origins(&self) -> HashSet<&str> {
+        self.files.iter().map(|known| known.origin.as_str()).collect()
+    }
+
+    /// Gives an unread file the schema of the last one with its name, because a program whose log was rotated
+    /// may not write the header again. Returns whether there is one.
+    pub(super) fn inherit(&mut self, number: u64) -> bool {
+        let is_unread = |it: &&mut Known| it.published == 0 && it.consumed() == 0 && it.inherited.is_none();
+        let Some(name) = self.get(number).filter(is_unread).map(|it| without_suffix(&it.origin).to_owned())
+        else {
+            return false;
+        };
+        let earlier = self
+            .files
+            .iter_mut()
+            .filter(|it| it.number != number && it.schema.is_some() && without_suffix(&it.origin) == name);
+        let Some(schema) = earlier.max_by_key(|it| it.version.modified).and_then(|it| it.schema.take())
+        else {
+            return false;
+        };
+        let known = self.get(number).expect("it was just found");
+        (known.schema, known.inherited) = (Some(schema.clone()), Some(schema));
+        true
     }
 
     /// Adds a file, and returns its index.

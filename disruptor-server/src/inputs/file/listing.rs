@@ -3,13 +3,13 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{DirEntryExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 use glob::Pattern;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Entry, Role, Time};
+use super::entry::{Entry, FileId, Role, Time};
 use crate::inputs::Sources;
 
 /// How rotation changes a name.
@@ -74,26 +74,50 @@ impl Selector {
 
     /// Returns how rotation would have made this name of one that the path names.
     pub(super) fn naming(&self, name: &str) -> Option<Naming> {
-        if Some(without_suffix(name)).is_some_and(|base| base != name && self.matches(base)) {
-            return Some(Naming::Suffix);
-        }
-        let name = without_compression(name);
-        let is_stamp = |stamp: &str| {
-            matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
-                && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
+        naming(name, &|original| self.matches(original))
+    }
+
+    /// The same for a name that the input's own files have or had. Others may share an archive.
+    fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
+        let is_own = |name: &str| {
+            self.pattern.is_none() || origins.contains(name) || self.directory.join(name).exists()
         };
-        let ends = || name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
-        let stamps = name.match_indices(['-', '.', '_']).flat_map(|(at, _)| ends().map(move |end| at..end));
-        let mut stamps = stamps.filter(|range| name.get(range.clone()).is_some_and(is_stamp));
-        stamps.any(|it| self.matches(&[&name[..it.start], &name[it.end..]].concat())).then_some(Naming::Other)
+        naming(name, &|original| self.matches(original) && is_own(original))
+    }
+
+    /// Opens the file with this inode beside the named ones, whatever its name is.
+    pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
+        let mut listing = Listing::default();
+        let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let names: Vec<_> =
+            files.filter(|it| ids.iter().any(|id| id.inode == it.ino())).map(|it| it.file_name()).collect();
+        if !names.is_empty() {
+            let role = |name: &str| names.iter().any(|it| it == name).then_some(Role::Rotated { since: 0 });
+            // If it can't be listed, it is reported as gone.
+            let _ = self.add(&self.directory, role, &mut listing);
+        }
+        let hold = |entry: Entry| {
+            Some(Entry { role: Role::Held { file: entry.open().ok()?.file, is_deleted: false }, ..entry })
+        };
+        listing
+            .entries
+            .into_iter()
+            .filter(|it| ids.iter().any(|id| id.is_same(&it.id)))
+            .filter_map(hold)
+            .collect()
+    }
+
+    /// Whether a directory is that of the named files, or directly below it.
+    pub(super) fn is_near(&self, directory: &Path) -> bool {
+        directory.ancestors().take(2).any(|it| it == self.directory)
     }
 
     /// Lists the named files, and the rotated ones beside them and in these archives.
-    pub(super) fn list(&self, archives: &[Archive]) -> Result<Listing, String> {
+    pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
         let rotated = |directory: &Path, name: &str| {
             let mut here = archives.iter().filter(|archive| archive.directory == directory).peekable();
-            let naming = here.peek().and_then(|_| self.naming(name))?;
+            let naming = here.peek().and_then(|_| self.own_naming(name, origins))?;
             here.find(|archive| archive.naming == naming)
                 .map(|archive| Role::Rotated { since: archive.since })
         };
@@ -132,6 +156,7 @@ impl Selector {
     pub(super) fn search(
         &self,
         known: &[Archive],
+        origins: &HashSet<&str>,
         foreign: &mut BTreeSet<PathBuf>,
     ) -> Vec<(Archive, bool, Entry)> {
         let mut directories = Vec::new();
@@ -158,17 +183,16 @@ impl Selector {
                     || known.iter().any(|it| it.directory == directory && it.naming == naming)
             };
             let role = |name: &str| {
-                let naming = self.naming(name).filter(|_| !(is_beside && self.matches(name)))?;
+                let naming = self.own_naming(name, origins).filter(|_| !(is_beside && self.matches(name)))?;
                 (!is_listed(naming)).then_some(Role::Rotated { since: 0 })
             };
             let mut listing = Listing::default();
             // A directory that can't be read has nothing to offer.
             let _ = self.add(&directory, role, &mut listing);
             for entry in listing.entries {
-                let naming = self.naming(&entry.name).expect("it was listed for its naming");
-                let is_near = is_beside || directory.parent() == Some(&self.directory);
+                let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
                 let base = without_suffix(&entry.name);
-                let is_obvious = is_near
+                let is_obvious = self.is_near(&directory)
                     && base != without_compression(&entry.name)
                     && self.matches(base)
                     && self.directory.join(base).exists();
@@ -220,11 +244,32 @@ impl Selector {
     }
 }
 
+/// Returns how rotation would have made this name of an original one.
+pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
+    if Some(without_suffix(name)).is_some_and(|base| base != name && is_original(base)) {
+        return Some(Naming::Suffix);
+    }
+    let name = without_compression(name);
+    // logrotate's `addextension`
+    let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
+    if without_suffix(stem) != stem && is_original(without_suffix(stem)) {
+        return Some(Naming::Other);
+    }
+    let is_stamp = |stamp: &str| {
+        matches!(stamp.as_bytes(), [_, b'0'..=b'9', ..])
+            && stamp.bytes().all(|byte| byte.is_ascii_digit() || b"-._:T".contains(&byte))
+    };
+    let ends = || name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
+    let stamps = name.match_indices(['-', '.', '_']).flat_map(|(at, _)| ends().map(move |end| at..end));
+    let mut stamps = stamps.filter(|range| name.get(range.clone()).is_some_and(is_stamp));
+    stamps.any(|it| is_original(&[&name[..it.start], &name[it.end..]].concat())).then_some(Naming::Other)
+}
+
 pub(super) fn has_pattern(name: &str) -> bool {
     name.contains(['*', '?', '['])
 }
 
-fn without_compression(name: &str) -> &str {
+pub(super) fn without_compression(name: &str) -> &str {
     name.strip_suffix(".gz").or(name.strip_suffix(".zst")).unwrap_or(name)
 }
 
@@ -251,7 +296,7 @@ mod tests {
         {
             assert_eq!(selector.naming(name), Some(Naming::Suffix), "{name}");
         }
-        for name in ["app.1.log", "app-2026-12-20T10.log.gz", "app.log_2026.12.20"] {
+        for name in ["app.1.log", "app.log.1.old.gz", "app-2026-12-20T10.log.gz", "app.log_2026.12.20"] {
             assert_eq!(selector.naming(name), Some(Naming::Other), "{name}");
         }
         for name in ["app.log", "app2.log", "app-eu.log", "app.log.tmp", "other.log.1", "ü-1.ü"] {

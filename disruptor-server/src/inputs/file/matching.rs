@@ -14,14 +14,17 @@ use disruptor_api::FileInput;
 use super::content::Fingerprint;
 use super::entry::{Entry, Role};
 use super::known::{AllKnown, Known};
-use super::listing::{Selector, without_suffix};
-use super::tail::{has_events, options};
+use super::listing::{Selector, naming, without_compression, without_suffix};
+use super::tail::{checksum_of, options};
 
 /// How long a missing file may take to turn up: while it is compressed, or written again in place.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// How much of an archive that predates the input is decompressed, to recognize it later.
 const MAX_LEFT_OUT_BYTES: u64 = 1 << 20;
+
+/// The size up to which a file that may have been edited is read again to find out.
+const MAX_VERIFIED_BYTES: u64 = 256 << 20;
 
 /// What matching needs to know about the input.
 pub(super) struct Rules<'a> {
@@ -118,6 +121,21 @@ impl Matcher<'_> {
         self.result
             .evidence
             .extend(file.fingerprint.filter(|it| it.length <= fingerprint.length).map(|it| (index, it)));
+        // The fingerprint doesn't cover the middle of a file, so an edit there shows only in the events.
+        let may_be_edited = file.name == entry.name
+            && file.version.modified != entry.version.modified
+            && (!file.id.is_same(&entry.id) || file.length() == fingerprint.length);
+        if let Some((count, checksum)) = file.published_checksum
+            && may_be_edited
+            && file.fingerprint.is_some()
+            && fingerprint.length <= MAX_VERIFIED_BYTES
+            && checksum_of(entry, options(self.rules.input, file), count)? != Some(checksum)
+        {
+            let name = &file.name;
+            self.result
+                .skipped
+                .push(format!("{name} was edited where it is already read: the edit isn't published"));
+        }
         file.move_to(entry, fingerprint)?;
         self.result.has_changed = true;
         self.link(known, index);
@@ -207,12 +225,15 @@ impl Matcher<'_> {
 
     /// Whether a file has the name and the published events of known content, though not its bytes.
     fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        if known.is_left_out || known.is_replaced || known.name != entry.name && known.origin != entry.name {
+        // Whoever corrects an archive may decompress it first.
+        let has_name = without_compression(&known.name) == without_compression(&entry.name)
+            || known.origin == entry.name;
+        if known.is_left_out || known.is_replaced || !has_name {
             return Ok(false);
         }
         match known.published_checksum {
             Some(events) if events.0 == known.published => {
-                has_events(entry, options(self.rules.input, known), events)
+                Ok(checksum_of(entry, options(self.rules.input, known), events.0)? == Some(events.1))
             }
             Some(_) => Ok(false),
             // The first release stored nothing to check a correction by.
@@ -296,12 +317,14 @@ impl Matcher<'_> {
                         && self.known_of[*it].is_none()
                         && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
                 };
-                known.name == entry.name
-                    && !known.is_replaced
+                let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
+                (known.name == entry.name && !known.is_replaced || is_moved_back)
                     && !known.is_left_out
                     && !unmatched.iter().any(has_it)
             });
         }
+        // A file that arrives after another has gone, and under a name of its own, is new.
+        missing.retain(|at| !self.all.files[*at].is_gone || is_related(&entry, &self.all.files[*at]));
         let continued = find(&missing, |at| {
             let known = &self.all.files[at];
             // What isn't read must not hide what follows it.
@@ -312,13 +335,13 @@ impl Matcher<'_> {
                 && known.is_continued_by(&entry)?)
         })?;
         if let Some(at) = continued.filter(|at| self.all.files[*at].length() == fingerprint.length) {
-            return self.assign(at, index);
+            return self.continue_in(at, index);
         }
         if !is_live && let Some(original) = self.find_original(index)? {
             return self.add_copy(index, original);
         }
         if let Some(at) = continued {
-            return self.assign(at, index);
+            return self.continue_in(at, index);
         }
         missing.retain(|at| !self.all.files[*at].is_left_out);
         let is_rewritten = |at: usize| {
@@ -354,6 +377,18 @@ impl Matcher<'_> {
         }
         let at = self.all.add(&entry);
         self.entry_of.push(None);
+        self.assign(at, index)
+    }
+
+    /// Gives known content to another file, and says so unless the name shows why.
+    fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
+        let (known, entry) = (&self.all.files[at], &self.entries[index]);
+        if known.published > 0 && !is_related(entry, known) {
+            let (path, name) = (entry.path.display(), &known.name);
+            self.result
+                .skipped
+                .push(format!("{path} begins with all of {name}, which isn't published again"));
+        }
         self.assign(at, index)
     }
 
@@ -396,10 +431,9 @@ impl Matcher<'_> {
             return Ok(());
         };
         let number = known.copy_of.unwrap_or(known.number);
-        let is_by_hand = matches!(entry.role, Role::Named) && without_suffix(&entry.name) == entry.name;
-        if is_by_hand && !self.is_live(other) && known.length() == entry.fingerprint()?.length {
+        if !is_related(entry, known) && checksum_of(entry, options(self.rules.input, known), 1)?.is_some() {
             let (copy, original) = (entry.path.display(), &other.name);
-            self.result.skipped.push(format!("{copy} has the same content as {original}, and isn't read"));
+            self.result.skipped.push(format!("{copy} has only what {original} has: it is taken for a copy"));
         }
         self.leave_out(index, Some(number))
     }
@@ -432,6 +466,15 @@ impl Matcher<'_> {
         self.all.forget();
         self.result
     }
+}
+
+/// Whether a file has the name of known content, or one that rotation would give it.
+fn is_related(entry: &Entry, known: &Known) -> bool {
+    let is_original =
+        |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);
+    !matches!(entry.role, Role::Named)
+        || is_original(without_suffix(&entry.name))
+        || naming(&entry.name, &is_original).is_some()
 }
 
 fn is_settling(known: &Known) -> bool {

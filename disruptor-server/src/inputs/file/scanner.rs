@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::entry::{Cache, Entry, FileId, Role, Version};
 use super::known::{AllKnown, Known};
-use super::listing::{Listing, Selector, Unreadable, without_suffix};
+use super::listing::{Listing, Selector, Unreadable, naming, without_suffix};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 
 /// How often to search for archives while no file is missing.
@@ -31,6 +31,8 @@ pub(super) struct Scan {
     pub(super) entries: Vec<Entry>,
     pub(super) unreadable: Vec<Unreadable>,
     pub(super) matches: Matches,
+    /// What the operator should know.
+    pub(super) notes: Vec<String>,
 }
 
 impl Scanner {
@@ -43,17 +45,41 @@ impl Scanner {
     ) -> Result<Option<Scan>, String> {
         let Some(mut scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
         let mut known = before.clone();
-        if !self.find_archives(&mut known, &scan, rules.selector) {
-            scan.matches.has_changed |= known.foreign != before.foreign;
-            scan.known.foreign = known.foreign;
-            return Ok(Some(scan));
+        if self.find_archives(&mut known, &scan, rules.selector) {
+            let found = known.archives[before.archives.len()..].iter().map(|it| &it.directory);
+            let note =
+                |it: &PathBuf| format!("rotated files were found in {}, and are read there", it.display());
+            let notes = found.filter(|it| !rules.selector.is_near(it)).map(note).collect();
+            let Some(again) = self.scan_once(known.clone(), held, rules)? else {
+                self.searched = None;
+                return Ok(None);
+            };
+            scan = Scan { notes, ..again };
         }
-        let mut scan = self.scan_once(known, held, rules)?;
-        match &mut scan {
-            Some(scan) => scan.matches.has_changed = true,
-            None => self.searched = None,
+        // What has a name that no rotation gives is read once more, to its end.
+        let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
+        let is_new = |it: &&Known| {
+            before
+                .files
+                .binary_search_by_key(&it.number, |it| it.number)
+                .is_ok_and(|at| before.files[at].missing_since.is_none() && !before.files[at].is_gone)
+        };
+        let missing: Vec<_> = scan.known.files.iter().filter(is_missing).filter(is_new).collect();
+        let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
+        let mut moved = if ids.is_empty() { Vec::new() } else { rules.selector.find_moved(&ids) };
+        moved.retain(|entry| {
+            !missing.iter().any(|it| it.name == entry.name && it.is_read())
+                && !scan.entries.iter().any(|it| it.id == entry.id)
+        });
+        if !moved.is_empty() {
+            let Some(again) = self.scan_once(known.clone(), &[held, &moved].concat(), rules)? else {
+                return Ok(None);
+            };
+            scan = Scan { notes: scan.notes, ..again };
         }
-        Ok(scan)
+        scan.matches.has_changed |= known.foreign != before.foreign || known.archives != before.archives;
+        scan.known.foreign = known.foreign;
+        Ok(Some(scan))
     }
 
     fn scan_once(
@@ -63,7 +89,8 @@ impl Scanner {
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
         let names = |entries: &[Entry]| entries.iter().map(|it| (it.path.clone(), it.id)).collect::<Vec<_>>();
-        let Listing { mut entries, mut unreadable } = rules.selector.list(&known.archives)?;
+        let Listing { mut entries, mut unreadable } =
+            rules.selector.list(&known.archives, &known.origins())?;
         let listed = names(&entries);
         entries.extend(held.iter().filter(|held| !listed.iter().any(|(_, id)| *id == held.id)).cloned());
         let mut caches = HashMap::new();
@@ -80,7 +107,7 @@ impl Scanner {
         self.caches = caches;
         let Ok(mut matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
         if matches.has_changed {
-            let now = rules.selector.list(&known.archives)?.entries;
+            let now = rules.selector.list(&known.archives, &known.origins())?.entries;
             let versions: HashMap<_, _> = now.iter().map(|entry| (entry.id, entry.version)).collect();
             let taken = matches.numbers.iter().enumerate();
             let taken =
@@ -108,7 +135,7 @@ impl Scanner {
                 });
             }
         }
-        Ok(Some(Scan { known, entries, unreadable, matches }))
+        Ok(Some(Scan { known, entries, unreadable, matches, notes: Vec::new() }))
     }
 
     /// Adds the archives to which files of the input were rotated. Returns whether there are any.
@@ -127,12 +154,18 @@ impl Scanner {
         }
         self.searched = Some(Instant::now());
         let count = before.archives.len();
-        for (mut archive, is_obvious, entry) in selector.search(&before.archives, &mut before.foreign) {
+        let origins = before.files.iter().map(|known| known.origin.as_str()).collect();
+        for (mut archive, is_obvious, entry) in
+            selector.search(&before.archives, &origins, &mut before.foreign)
+        {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for (known, found) in &mut missing {
                 // Another program's file may begin alike, but wasn't created after ours was last written.
-                let is_later = entry.id.created.unwrap_or(entry.version.modified) >= known.version.modified;
+                let created = entry.id.created.unwrap_or(entry.version.modified);
+                let is_later = created >= known.version.modified
+                    && created > before.since
+                    && naming(&entry.name, &|it| it == without_suffix(&known.origin)).is_some();
                 if (entry.id.is_same(&known.id) || is_later)
                     && found.as_ref().is_none_or(|found| *found == archive.directory)
                     && known.is_continued_by(&entry).unwrap_or(false)

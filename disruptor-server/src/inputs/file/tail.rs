@@ -92,6 +92,7 @@ impl Tail {
         let since = |line| self.unclosed.filter(|it| it.0 == line).unwrap_or_else(|| (line, Instant::now()));
         self.unclosed = decoder.unclosed_line().map(since);
         known.published = *published;
+        known.schema = decoder.schema().or(known.schema.take());
         if events == published {
             known.published_checksum = Some((*published, *checksum));
         }
@@ -109,15 +110,13 @@ impl Tail {
 
 /// Returns how to decode a file. Rotation may have changed the extension that it had at first.
 pub(super) fn options(input: &FileInput, known: &Known) -> Options {
-    reading::options(input.form, &input.csv, &known.origin)
+    let mut options = reading::options(input.form, &input.csv, &known.origin);
+    known.inherited.iter().for_each(|schema| options.csv.set_predecessor(schema.clone()));
+    options
 }
 
-/// Returns whether the first events of a file have this number and checksum.
-pub(super) fn has_events(
-    entry: &Entry,
-    options: Options,
-    (mut count, expected): (u64, u32),
-) -> io::Result<bool> {
+/// Returns the checksum of the first events of a file, if it has so many.
+pub(super) fn checksum_of(entry: &Entry, options: Options, mut count: u64) -> io::Result<Option<u32>> {
     let (mut reader, mut decoder, mut sum) = (entry.open()?.reader(0)?, Decoder::new(options), 0);
     let mut has_ended = false;
     while count > 0 && !has_ended {
@@ -134,7 +133,7 @@ pub(super) fn has_events(
             count -= taken;
         }
     }
-    Ok(count == 0 && sum == expected)
+    Ok((count == 0).then_some(sum))
 }
 
 pub(super) fn read_chunk(reader: &mut impl Read) -> io::Result<Option<Bytes>> {
