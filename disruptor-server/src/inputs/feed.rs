@@ -15,7 +15,7 @@ use crate::util::lock;
 /// How often an input retries while its pipeline takes no events.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the thread of an input tells others, and what they tell it.
+/// The status and the stop flag that an input's thread shares with other threads.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     events: AtomicU64,
@@ -52,7 +52,7 @@ impl Progress {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Sleeps for this time, or until the input should stop. Returns whether it should.
+    /// Sleeps for this time, or until the input is told to stop. Returns whether it should stop.
     pub(super) fn sleep(&self, time: Duration) -> bool {
         let is_running = |_: &mut Shown| !self.is_stopped();
         drop(self.wakes.wait_timeout_while(self.shown(), time, is_running));
@@ -141,7 +141,7 @@ pub(super) enum Stop {
 pub(super) enum Outcome {
     /// They are on the disk, with consecutive sequences.
     Published { events: usize, last: Sequence },
-    /// The pipeline doesn't take this event.
+    /// The pipeline rejects this event.
     Refused(String),
 }
 
@@ -166,7 +166,7 @@ impl Feed {
     }
 
     /// Publishes events, and returns when they are on disk. `ids` has the prefix of their ids, and the number
-    /// of the first. The events after a refused one are published only if `skips_errors`.
+    /// of the first. The events after a rejected one are published only if `skips_errors`.
     pub(super) fn publish(
         &mut self,
         events: &Events,

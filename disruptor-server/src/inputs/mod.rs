@@ -1,4 +1,5 @@
-//! What pipelines read by themselves. Each kind of input implements [`Kind`] in a module of its own.
+//! Inputs: sources that pipelines read by themselves. Each kind of input implements [`Kind`] in its own
+//! module.
 //!
 //! | module | purpose |
 //! |---|---|

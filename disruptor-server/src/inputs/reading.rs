@@ -1,4 +1,4 @@
-//! Decodes a text, and publishes its events.
+//! Decodes a byte stream, and publishes its events.
 
 use disruptor_api::{self as api, Form, Problem};
 use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Format, Options};
@@ -8,7 +8,7 @@ use super::feed::{Feed, Outcome, Stop};
 /// How much is read at a time.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
-/// Returns the decoder's options for what an input's definition says, and for the name of its file.
+/// Returns the decoder's options, based on an input's definition and the name of its file.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Options {
     let named = Format::of_file(file);
@@ -43,18 +43,18 @@ pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> 
     options
 }
 
-/// Returns the error in an input's options for tables.
+/// Returns the error in an input's CSV options.
 pub(super) fn check(csv: &api::CsvOptions) -> Option<Problem> {
     let cause = disruptor_decode::CsvOptions::default().set_separator(csv.separator.as_ref()?).err()?;
     Some(Problem::new(cause).at("/csv/separator"))
 }
 
-/// Tells how an input reads what isn't JSON.
+/// Adds a hint about the formats for input that isn't JSON.
 pub(super) fn with_formats(error: Error) -> Error {
     if error.kind != ErrorKind::NotJson {
         return error;
     }
-    error.help("an event is a JSON value; set `format: csv` for a table, or `format: text` for any lines")
+    error.help("an event is a JSON value; set `format: csv` for CSV, or `format: text` for plain lines")
 }
 
 /// Extends a checksum by these events.
@@ -62,10 +62,10 @@ pub(super) fn checksum<'a>(before: u32, events: impl Iterator<Item = &'a [u8]>) 
     events.fold(before, crc32c::crc32c_append)
 }
 
-/// A text that is being read. Feed its decoder, then call [`publish`](Self::publish).
+/// A byte stream that is being read. Feed its decoder, then call [`publish`](Self::publish).
 #[derive(Debug)]
 pub(super) struct Reading {
-    /// What errors call the text.
+    /// The name of the source in error messages.
     pub(super) name: String,
     pub(super) decoder: Decoder,
     skips_errors: bool,
@@ -75,7 +75,7 @@ pub(super) struct Reading {
     pub(super) events: u64,
     /// Their checksum, by which a file is recognized after it was edited.
     pub(super) checksum: u32,
-    /// Events before this one were published in an earlier reading, and are left out.
+    /// Events before this one were published in an earlier pass, and are skipped.
     pub(super) published: u64,
 }
 
@@ -90,7 +90,7 @@ impl Reading {
             let mut events = match found {
                 Ok(events) => events,
                 Err(error) if !error.is_fatal && self.events < self.published => {
-                    // An earlier reading has skipped it, or has published it under other options.
+                    // An earlier pass skipped it, or published it under other options.
                     self.events += u64::from(!self.skips_errors);
                     continue;
                 }
@@ -121,7 +121,7 @@ impl Reading {
         Ok(())
     }
 
-    /// Drops the events that are complete, because an earlier reading has published them.
+    /// Drops the complete events, because an earlier pass has published them.
     pub(super) fn discard(&mut self) -> Result<(), Stop> {
         for found in &mut self.decoder {
             match found {

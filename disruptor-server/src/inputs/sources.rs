@@ -34,7 +34,7 @@ impl Sources {
         Ok(Self { directories: directories.to_vec(), addresses: found, is_local: false })
     }
 
-    /// Returns the same for `disruptor run`.
+    /// Returns a copy for `disruptor run`.
     pub(crate) fn local(self) -> Self {
         Self { is_local: true, ..self }
     }
@@ -46,7 +46,8 @@ impl Sources {
 
     pub(super) fn may_read(&self, path: &Path) -> bool {
         let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
-        // Links could lead out of an allowed directory, so the real path of what exists counts.
+        // Symlinks could escape an allowed directory, so check the real path of the nearest existing
+        // ancestor.
         let existing = path.ancestors().skip(1).find_map(|part| part.canonicalize().ok());
         let is_below = |allowed: &PathBuf| {
             let real = allowed.canonicalize().unwrap_or_else(|_| allowed.clone());
@@ -56,7 +57,7 @@ impl Sources {
         self.is_local || is_plain && self.directories.iter().any(is_below)
     }
 
-    /// Whether inputs may read a file, to which links may have led.
+    /// Whether inputs may read a file, given its path with symlinks resolved.
     pub(super) fn may_read_real(&self, path: &Path) -> bool {
         let is_below = |allowed: &PathBuf| {
             path.starts_with(allowed) || allowed.canonicalize().is_ok_and(|allowed| path.starts_with(allowed))

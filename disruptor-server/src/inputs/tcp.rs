@@ -1,4 +1,4 @@
-//! Takes a line for each event from everybody who connects.
+//! Reads one event per line from every client that connects.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
@@ -140,7 +140,7 @@ fn is_ready(listener: &TcpListener) -> bool {
     poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
 }
 
-/// Tells a client why it isn't served, if it wants answers.
+/// Tells a client why it is rejected, if acks are enabled.
 fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     if input.answers {
         // It may be gone, and nobody else needs to know.
@@ -149,10 +149,10 @@ fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     }
 }
 
-/// Publishes the events of a connection until its end. Returns why it broke off.
+/// Publishes the events of a connection until it closes. Returns the error if it broke.
 fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
-    let lost = |error: io::Error| format!("{client}: the connection broke off: {error}");
+    let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
     let alive = TcpKeepalive::new().with_time(KEEPALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&alive).map_err(lost)?;
     stream.set_nodelay(true).map_err(lost)?;

@@ -21,7 +21,8 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Whether both are long and begin alike, which is all that shows if one is a part of the other.
+    /// Whether both files are long and begin alike, which is the only visible sign that one may be a prefix
+    /// of the other.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }
@@ -43,7 +44,7 @@ impl Content {
         let is_compressed = decompress(from(0))?.is_compressed;
         let mut hole = 0;
         if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
-            // The hole may have gigabytes. Most file systems know where it ends.
+            // The hole may span gigabytes. Most file systems know where it ends.
             hole = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
             hole += skip_zeros(&mut BufReader::new(from(hole)))?;
         }
@@ -92,7 +93,7 @@ impl Content {
         Ok(Fingerprint { length, head, tail: crc32c(&window) })
     }
 
-    /// Whether the content begins with what a fingerprint was taken of.
+    /// Whether the content begins with the fingerprinted bytes.
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
         let length = fingerprint.length.min(SAMPLE_BYTES);
         let has =
@@ -115,7 +116,7 @@ fn skip_zeros(reader: &mut impl BufRead) -> io::Result<u64> {
     Ok(skipped)
 }
 
-/// Has an offset of its own, so that several can read one open file.
+/// Keeps its own offset, so that several readers can share one open file.
 struct FileReader {
     file: Arc<File>,
     offset: u64,

@@ -63,9 +63,9 @@ impl Version {
 /// Why a file belongs to an input.
 #[derive(Clone, Debug)]
 pub(super) enum Role {
-    /// The input's path names it.
+    /// It matches the input's path.
     Named,
-    /// Rotation has named it. If it is unknown and older than this, it predates the input.
+    /// It has a rotated name. If it is unknown and older than `since`, it predates the input.
     Rotated { since: Time },
     /// It has no name that the input knows any more, but is still open.
     Held { file: Arc<File>, is_deleted: bool },
@@ -85,7 +85,7 @@ pub(super) struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     start: OnceLock<Vec<u8>>,
-    /// The error is that of a damaged archive, which isn't worth decompressing again.
+    /// A damaged archive's error is cached too, because decompressing it again is pointless.
     fingerprint: OnceLock<Result<Fingerprint, String>>,
 }
 
@@ -155,7 +155,7 @@ impl Entry {
         self.cache.fingerprint.wait().clone().map_err(io::Error::other)
     }
 
-    /// Whether the content now begins with what a fingerprint was taken of.
+    /// Whether the content now begins with the fingerprinted bytes.
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
@@ -166,7 +166,7 @@ impl Entry {
         }
     }
 
-    /// Whether all of this file is the beginning of another.
+    /// Whether this whole file is a prefix of another.
     pub(super) fn is_prefix_of(&self, other: &Self) -> io::Result<bool> {
         let is_alike = self.start()?.iter().zip(other.start()?).all(|(one, other)| one == other);
         Ok(is_alike && other.starts_with(&self.fingerprint()?)?)

@@ -23,16 +23,17 @@ use crate::inputs::reading::Reading;
 
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a file with an error is tried again, if it has changed.
+/// How often a file with an error is retried, if it has changed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often positions are stored while a long file is read.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this time without a write, a last line counts without its line break, and the file is closed.
+/// After this long without a write, a last line without a line break counts as complete, and the file is
+/// closed.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// The most files that stay open between two scans.
+/// The maximum number of files that stay open between two scans.
 const MAX_OPEN_FILES: usize = 64;
 
 pub(super) struct Follower {
@@ -57,7 +58,7 @@ pub(super) struct Follower {
     blocked: BTreeMap<u64, Blocked>,
 }
 
-/// A file at whose error reading has stopped.
+/// A file in which reading has stopped at an error.
 struct Blocked {
     reason: String,
     /// The version with invalid content. `None` after an I/O error.
@@ -103,7 +104,7 @@ impl Follower {
     fn run(mut self, recovery: Option<(Consumer, Sequence)>) {
         let progress = Arc::clone(&self.feed.progress);
         if let Some(Err(error)) = recovery.map(|(consumer, end)| self.recover(consumer, end)) {
-            return progress.fail(format!("cannot find out how far the files are read: {error}"));
+            return progress.fail(format!("cannot recover the read positions of the files: {error}"));
         }
         loop {
             let interval = match self.step() {
@@ -226,7 +227,7 @@ impl Follower {
                     progress.skip(format!("{name} is gone, and wasn't read to its end"));
                 } else if was_live && self.unseen.contains(&known.number) {
                     progress.skip(format!(
-                        "{name} was removed while nobody read it: its last lines may be missing"
+                        "{name} was removed while the input wasn't reading it: its last lines may be missing"
                     ));
                 }
             }
@@ -243,7 +244,8 @@ impl Follower {
         self.known.get(number).expect("the scan has found it")
     }
 
-    /// Reads what is new in a file. Its error blocks no other. Returns false if it has changed meanwhile.
+    /// Reads what is new in a file. An error doesn't block other files. Returns false if the file has changed
+    /// meanwhile.
     fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
         let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
         if self.known(number).is_read() && !self.tails.contains_key(&number)
@@ -264,7 +266,7 @@ impl Follower {
             Err(Failure::Content(Stop::Error(reason))) => (reason, true),
             Err(Failure::Io(Stop::Asked) | Failure::Content(Stop::Asked)) => return Err(Stop::Asked),
         };
-        // A table is decoded from its start for each attempt, which may take long.
+        // A CSV file is decoded from its start on each attempt, which may take long.
         let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
         self.blocked.insert(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
         self.known(number).is_invalid |= is_invalid;
@@ -323,7 +325,7 @@ impl Follower {
             }
         }
         let is_named = matches!(entry.role, Role::Named);
-        // The file's own time may come from another clock, so it doesn't count alone.
+        // The file's modification time may come from another clock, so it isn't trusted on its own.
         let idle = tail.changed.elapsed();
         let is_idle = idle >= IDLE_TIME || idle >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
         let has_ended = content.is_compressed || self.is_local;

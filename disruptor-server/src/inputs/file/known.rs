@@ -17,7 +17,7 @@ use crate::auth::digest;
 /// How many files are remembered after they are gone.
 const MAX_GONE_FILES: usize = 1_000;
 
-/// The content of one file, under whichever name it is now, and how far it is read.
+/// The content of one file, whatever its current name, and how far it has been read.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Known {
     /// The file's number in the ids of its events.
@@ -39,7 +39,7 @@ pub(super) struct Known {
     /// Reading resumes at this byte, after this many lines.
     pub(super) offset: u64,
     pub(super) lines: u64,
-    /// Without an offset, the decoder needs this many bytes again, whose events are left out.
+    /// Without an offset, the decoder must reread this many bytes. Their events aren't published again.
     #[serde(default)]
     pub(super) replay: u64,
     /// The number and the checksum of the events before the offset, or in the replay.
@@ -70,7 +70,7 @@ pub(super) struct Known {
     /// Whether another file has taken its name.
     #[serde(default)]
     pub(super) is_replaced: bool,
-    /// Since when it is missing, while it may still turn up.
+    /// When it went missing, as long as it may still reappear.
     #[serde(skip)]
     pub(super) missing_since: Option<Instant>,
 }
@@ -108,7 +108,7 @@ impl Known {
         let head = &start[..start.len().min(fingerprint.length as usize)];
         self.head = (head.len(), digest(head));
         if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
-            // The first release has read it to its end. For an archive, only the size says so.
+            // The first release read it to its end. For an archive, the size is the only evidence of that.
             self.replay = fingerprint.length;
         }
         (self.fingerprint, self.version) = (Some(fingerprint), entry.version);
@@ -123,7 +123,7 @@ impl Known {
         (self.id, self.is_gone, self.missing_since) = (entry.id, false, None);
     }
 
-    /// Reads the file from its start again, leaving out as many events as are published.
+    /// Rereads the file from its start, skipping the events that are already published.
     pub(super) fn rewind(&mut self) {
         (self.offset, self.lines, self.replay, self.events, self.size) = (0, 0, 0, 0, 0);
         self.fingerprint = None;

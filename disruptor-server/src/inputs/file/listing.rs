@@ -1,4 +1,4 @@
-//! Finds the files of an input: those that its path names, and those that rotation has made of them.
+//! Finds the files of an input: those that match its path, and their rotated versions.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -72,7 +72,7 @@ impl Selector {
         self.pattern.as_ref().map_or(name == self.name, |pattern| pattern.matches(name))
     }
 
-    /// Returns how rotation would have made this name of one that the path names.
+    /// Returns the rotation scheme, if any, that derives this name from one that matches the path.
     pub(super) fn naming(&self, name: &str) -> Option<Naming> {
         naming(name, &|original| self.matches(original))
     }
@@ -142,7 +142,7 @@ impl Selector {
                 _ => {}
             }
         }
-        // Links give a file several names, of which one counts.
+        // Links give a file several names; only one of them counts.
         let key = |entry: &Entry| (!matches!(entry.role, Role::Named), entry.path.clone());
         listing.entries.sort_by_cached_key(key);
         let mut ids = HashSet::new();
@@ -151,8 +151,8 @@ impl Selector {
     }
 
     /// Lists rotated files that [`list`](Self::list) doesn't: beside the named ones, in the directories that
-    /// the operator allows, and one level below both. Each comes with its archive, and with whether its name
-    /// and place alone show that it belongs to the input.
+    /// the operator allows, and one level below both. Each is returned with its archive, and with whether its
+    /// name and location alone show that it belongs to the input.
     pub(super) fn search(
         &self,
         known: &[Archive],
@@ -187,7 +187,7 @@ impl Selector {
                 (!is_listed(naming)).then_some(Role::Rotated { since: 0 })
             };
             let mut listing = Listing::default();
-            // A directory that can't be read has nothing to offer.
+            // An unreadable directory is skipped.
             let _ = self.add(&directory, role, &mut listing);
             for entry in listing.entries {
                 let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);

@@ -1,8 +1,8 @@
-//! Decides which known content each file of a scan has.
+//! Matches the files of a scan to known content.
 //!
-//! A file is a known one if it begins with all that is known of that. Each known content goes to one file at
-//! most, so files that begin alike can't hide each other. Of the remaining files, one that is wholly the
-//! beginning of another is a copy, and the others are new.
+//! A file matches known content if it begins with all the bytes known of that content. Each known content is
+//! matched to at most one file, so files that begin alike can't hide each other. Of the remaining files, one
+//! that is a prefix of another is a copy, and the others are new.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use super::known::{AllKnown, Known};
 use super::listing::{Selector, naming, without_compression, without_suffix};
 use super::tail::{checksum_of, options};
 
-/// How long a missing file may take to turn up: while it is compressed, or written again in place.
+/// How long a missing file may take to reappear, while it is being compressed or rewritten in place.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// How much of an archive that predates the input is decompressed, to recognize it later.
@@ -45,7 +45,8 @@ pub(super) struct Matches {
     pub(super) errors: Vec<(usize, io::Error)>,
     /// The numbers of the files that are read from their start again.
     pub(super) rewritten: Vec<u64>,
-    /// What entries were matched by. They must still have it after their new fingerprint was taken.
+    /// The fingerprints by which entries were matched. They must still match after the new fingerprints are
+    /// taken.
     pub(super) evidence: Vec<(usize, Fingerprint)>,
     /// What is skipped or lost.
     pub(super) skipped: Vec<String>,
@@ -81,15 +82,15 @@ struct Matcher<'a> {
     /// Indices into `all.files` for each entry, and the other way around.
     known_of: Vec<Option<usize>>,
     entry_of: Vec<Option<usize>>,
-    /// Entries that a later scan decides.
+    /// Entries whose decision is postponed to a later scan.
     postponed: Vec<usize>,
-    /// The numbers of copies that are copies no more.
+    /// The numbers of files that are no longer copies.
     dropped: Vec<u64>,
     result: Matches,
 }
 
 impl Matcher<'_> {
-    /// Runs a step for an entry that isn't matched yet. One file's error doesn't concern the others.
+    /// Runs a step for an entry that isn't matched yet. One file's error doesn't affect the others.
     fn attempt(
         &mut self,
         index: usize,
@@ -111,7 +112,7 @@ impl Matcher<'_> {
         (self.entry_of[known], self.known_of[index]) = (Some(index), Some(known));
     }
 
-    /// Gives known content to a file, with all that the file has beyond it.
+    /// Assigns known content to a file, and extends it by the rest of the file.
     fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
         let (file, entry) = (&mut self.all.files[known], &self.entries[index]);
         let fingerprint = match file.is_left_out && file.copy_of.is_none() {
@@ -142,7 +143,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Gives known content to a file that has its events in other bytes.
+    /// Assigns known content to a file that has the same events in different bytes.
     fn restart(&mut self, known: usize, index: usize) -> io::Result<()> {
         self.all.files[known].rewind();
         let number = self.all.files[known].number;
@@ -204,8 +205,8 @@ impl Matcher<'_> {
                 continue;
             }
             self.attempt(index, |matcher, index| {
-                // A copy that is finished now may lack the last lines of its original. Measured after the
-                // original, it is either complete, or will have all of them.
+                // A copy that is being finished may lack the last lines of its original. If it is measured
+                // after the original, it is either complete or will get all of them.
                 matcher.entries[index].refresh();
                 let entry = &matcher.entries[index];
                 if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
@@ -236,7 +237,7 @@ impl Matcher<'_> {
                 Ok(checksum_of(entry, options(self.rules.input, known), events.0)? == Some(events.1))
             }
             Some(_) => Ok(false),
-            // The first release stored nothing to check a correction by.
+            // The first release stored no checksum with which to verify a correction.
             None => Ok(known.is_invalid && known.fingerprint.is_none()),
         }
     }
@@ -259,7 +260,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Continues content that has lost its file in the longest copy that an earlier scan has found.
+    /// If known content has lost its file, continues it in the longest copy that an earlier scan found.
     fn hand_over_to_copies(&mut self, unmatched: &[usize]) -> io::Result<()> {
         for at in 0..self.entry_of.len() {
             let known = &self.all.files[at];
@@ -327,7 +328,7 @@ impl Matcher<'_> {
         missing.retain(|at| !self.all.files[*at].is_gone || is_related(&entry, &self.all.files[*at]));
         let continued = find(&missing, |at| {
             let known = &self.all.files[at];
-            // What isn't read must not hide what follows it.
+            // Content that is left out must not hide what is appended to it.
             let may_grow =
                 !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
             let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
@@ -414,7 +415,7 @@ impl Matcher<'_> {
         find(&others, |other| {
             let other = &self.entries[other];
             match entry.is_prefix_of(other) {
-                // A copy isn't older than the live file that it was made of.
+                // A copy is never older than the live file that it was copied from.
                 Ok(true) => Ok(entry.id.created.is_none()
                     || entry.id.created >= other.id.created
                     || !self.is_live(other)),
@@ -443,7 +444,7 @@ impl Matcher<'_> {
         (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
         self.link(at, index);
         match self.assign(at, index) {
-            // It isn't needed, and its inode will do to recognize it.
+            // Its content isn't needed, and its inode is enough to recognize it.
             Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
             result => result,
         }

@@ -41,7 +41,7 @@ impl Kind for FileInput {
             Some(Problem::new(text).help("write it as in `/var/log/orders.ndjson` or `/data/orders-*.csv`"))
         } else if !sources.may_read(Path::new(&self.path)) {
             let text = format!("this server may not read `{}`", self.path.escape_debug());
-            let help = "the operator can allow it: add the whole path of its directory to `allow.read` in \
+            let help = "the operator can allow it: add the absolute path of its directory to `allow.read` in \
                         the server's configuration";
             Some(Problem::new(text).help(help).code(Code::NotAllowed))
         } else {

@@ -11,7 +11,7 @@ use super::known::AllKnown;
 use crate::auth::digest;
 use crate::inputs::feed::{Progress, Stop};
 
-/// How often an input that waits for the replicas looks whether it should stop.
+/// How often an input that waits for the replicas checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where the positions of an input are: in a file, or in a note of a replicated stream, so that the next
@@ -23,9 +23,9 @@ pub(super) struct Positions {
 }
 
 impl Positions {
-    /// `directory` is that of the pipeline.
+    /// `directory` is the pipeline's directory.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
-        // An input's name may be longer than that of a note.
+        // Input names can be longer than note names.
         let name = || format!("input-{}", &digest(input.as_bytes())[..32]);
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
@@ -68,7 +68,7 @@ impl Positions {
         stored.map_err(Stop::Error)
     }
 
-    /// Waits until the next leader would have what is stored.
+    /// Waits until the stored positions are replicated.
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some((stream, _)) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
@@ -76,14 +76,14 @@ impl Positions {
                 return Err(Stop::Asked);
             }
         }
-        // The note comes first, so a file that stays does no harm to this pipeline.
+        // The note takes precedence, so a leftover file is harmless.
         let _ = fs::remove_file(&self.file);
         Ok(())
     }
 
     fn write(&self, text: &[u8]) -> io::Result<()> {
         let directory = self.file.parent().expect("the file is in a directory");
-        // Not those above it: the pipeline may have been deleted.
+        // Don't create its parents: the pipeline may have been deleted.
         match fs::create_dir(directory) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}

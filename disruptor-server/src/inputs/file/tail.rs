@@ -1,4 +1,4 @@
-//! Reads one file from where it was left.
+//! Reads one file from its stored position.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -73,7 +73,8 @@ impl Tail {
         Some(Entry::new(self.path.clone(), Role::Held { file, is_deleted: metadata.nlink() == 0 }, &metadata))
     }
 
-    /// Returns the line of a quote or bracket that holds up later lines, and for how long it has.
+    /// Returns the line of an unclosed quote or bracket that blocks later lines, and how long it has been
+    /// open.
     pub(super) fn unclosed(&self) -> Option<(u64, Duration)> {
         self.unclosed.map(|(line, since)| (line, since.elapsed()))
     }
