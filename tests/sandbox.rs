@@ -64,7 +64,7 @@ fn membarrier(command: libc::c_int) -> libc::c_long {
 fn check_registration_at_start() {
     let kinds = membarrier(libc::MEMBARRIER_CMD_QUERY);
     if kinds & libc::c_long::from(libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED) == 0 || kinds < 0 {
-        return progress::skip("this system has no such barrier");
+        return testkit::skip("this system has no such barrier");
     }
     assert_ne!(membarrier(libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED), 0, "the process is not registered yet");
     let (begin, begins) = mpsc::channel::<()>();
@@ -97,7 +97,7 @@ fn lite_blocking_still_parks_when_membarrier_is_refused() {
         until("it is about to park", || POLLS.load(Ordering::Relaxed) > 0);
         thread::sleep(Duration::from_millis(50));
         if !refuse_membarrier() {
-            progress::skip("the system allows no sandbox here");
+            testkit::skip("the system allows no sandbox here");
             return;
         }
         for event in 1..=10 {

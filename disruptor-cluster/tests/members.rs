@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use disruptor_cluster::membership::{Error, Membership, Pipeline, Role, Secret, Settings, State};
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 /// Returns settings with short timeouts, so that a dead node is detected in under a second.
 fn settings(name: &str) -> Settings {
@@ -26,7 +26,7 @@ fn join(node: &Membership, seed: &Membership) {
 /// Waits until a node sees another one in this state.
 #[track_caller]
 fn see(node: &Membership, name: &str, state: State) {
-    progress::until(&format!("{name} should be {state:?}"), || {
+    testkit::until(&format!("{name} should be {state:?}"), || {
         node.members().named(name).is_some_and(|member| member.state == state)
     });
 }
@@ -51,7 +51,7 @@ fn a_node_that_joins_by_a_seed_knows_all_others_and_their_details() {
                 see(node, name, State::Alive);
             }
         }
-        progress::until("the details arrive", || {
+        testkit::until("the details arrive", || {
             third.members().named("first").is_some_and(|first| first.version == "2.1")
         });
         let members = third.members();
@@ -86,18 +86,18 @@ fn a_node_that_restarts_replaces_its_former_self_at_once() {
         let restarts = start(settings("restarts"));
         join(&restarts, &first);
         restarts.register(Pipeline::new("old", Role::Leader)).unwrap();
-        progress::until("the pipeline is known", || first.members().leader("old").is_some());
+        testkit::until("the pipeline is known", || first.members().leader("old").is_some());
 
         let address = restarts.address();
         drop(restarts);
         let again = start(Settings::new("restarts", address));
         join(&again, &first);
-        progress::until("the former pipeline is forgotten", || first.members().leader("old").is_none());
+        testkit::until("the former pipeline is forgotten", || first.members().leader("old").is_none());
         drop(again);
 
         let elsewhere = start(settings("restarts"));
         join(&elsewhere, &first);
-        progress::until("the node has its new address", || {
+        testkit::until("the node has its new address", || {
             first.members().named("restarts").unwrap().address == elsewhere.address()
         });
         see(&first, "restarts", State::Alive);
@@ -173,7 +173,7 @@ fn a_thousand_pipelines_of_each_node_are_known_everywhere() {
         // One that joins later gets them, too.
         join(&nodes[2], &nodes[0]);
         for node in &nodes {
-            progress::until("all pipelines are known", || {
+            testkit::until("all pipelines are known", || {
                 let members = node.members();
                 members.len() == 3 && members.iter().all(|member| member.pipelines().len() == 1_000)
             });
@@ -186,7 +186,7 @@ fn a_thousand_pipelines_of_each_node_are_known_everywhere() {
         nodes[1].register(Pipeline::new("pipeline-300", Role::Leader).epoch(8)).unwrap();
         nodes[0].unregister("pipeline-999");
         for node in &nodes {
-            progress::until("the changes are known", || {
+            testkit::until("the changes are known", || {
                 let members = node.members();
                 members.leader("pipeline-300").unwrap().name == "second"
                     && members.named("first").unwrap().pipeline("pipeline-999").is_none()

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use disruptor_crash::{Harness, Run, directory};
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Message, Options, Start};
-use progress::{LONG, Patience};
+use testkit::{LONG, Patience};
 
 /// Messages below this number come from outside. Each leads to one that is `OWN` higher.
 const OWN: u64 = 1_000;

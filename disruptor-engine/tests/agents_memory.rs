@@ -11,7 +11,7 @@ use disruptor_engine::{
     PublishError, WhenFull,
 };
 use disruptor_runtime::wait::Blocking;
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 /// An engine with few slots, so that the ring is often full.
 fn engine() -> EngineBuilder<u64> {

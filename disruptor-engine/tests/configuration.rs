@@ -4,7 +4,7 @@ use std::sync::mpsc::channel;
 
 use disruptor_engine::config::EngineConfig;
 use disruptor_engine::{AgentOptions, Context, Engine, EngineBuilder};
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 fn engine(config: &str) -> EngineBuilder<u64> {
     let config = EngineConfig::parse("engine.toml", config.as_bytes()).expect(config);

@@ -9,7 +9,7 @@ use disruptor_engine::{
     ConsumeError, Consumer, Error, Message, Options, Outcome, PublishError, Publisher, Reader, Retention,
     Sequence, Start, Stream,
 };
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 fn small() -> Options {
     Options::new().segment_size(64 << 10).max_event(8 << 10).ring(64).window(16 << 10)

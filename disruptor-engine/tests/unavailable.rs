@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_engine::{AgentOptions, CommitError, Context, Engine, Message, PublishError, Start, Stream};
 use disruptor_journal::faults::{fail, mend};
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 /// Until then, a test repairs the disk.
 const PATIENCE: Duration = Duration::from_millis(50);

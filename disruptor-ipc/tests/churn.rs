@@ -6,7 +6,7 @@ use std::fs;
 
 use disruptor_ipc::{Elsewhere, Options, Processes, Ring};
 use disruptor_pipeline::disruptor;
-use progress::within;
+use testkit::within;
 
 disruptor! { struct Small; event: u64; ring: 64; < work > }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use disruptor_ipc::{Options, Processes, Ring, Shareable};
 use disruptor_pipeline::{Cause, Filter, disruptor};
-use progress::within;
+use testkit::within;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const STAGES: &str = "DISRUPTOR_TEST_STAGES";

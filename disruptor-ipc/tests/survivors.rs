@@ -13,8 +13,8 @@ use std::time::Duration;
 use disruptor_crash::{Kill, Session, directory, point, tell};
 use disruptor_ipc::{Died, Error, OnDeath, Options, Processes, Ring, Shareable, Text};
 use disruptor_pipeline::{Failure, Sequence, StateSnapshot, disruptor};
-use progress::{LONG, Patience};
 use tempfile::TempDir;
+use testkit::{LONG, Patience};
 
 /// A half-written event can be recognised by its text, and by its doubled value.
 #[derive(Debug, Default, PartialEq, Shareable)]

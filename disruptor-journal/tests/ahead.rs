@@ -249,7 +249,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
     let scratch = scratch_on_disk();
     let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
     append(&mut journal, 0..60).expect("appended");
-    progress::until("the next segment is made", || segments(scratch.path()).len() >= 2);
+    testkit::until("the next segment is made", || segments(scratch.path()).len() >= 2);
     let before = files(scratch.path());
     append(&mut journal, 60..400).expect("appended");
     let after = files(scratch.path());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use common::large::{ENOSPC, SIZE, append, event, options, read};
 use common::segments;
 use disruptor_journal::{Error, SyncPolicy, faults};
-use progress::until;
+use testkit::until;
 
 #[test]
 fn filling_a_segment_does_not_overwrite_events() {

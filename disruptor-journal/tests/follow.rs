@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use common::{append, event, events, read, small};
 use disruptor_journal::{Error, Follow, Reader, Retention, Sequence};
-use progress::Patience;
+use testkit::Patience;
 
 /// Reads up to `end`, and waits for events that aren't there yet.
 fn follow_to(follow: &mut Follow, end: Sequence) -> Vec<Vec<u8>> {

@@ -39,7 +39,7 @@ impl Drop for SmallFileSystem {
 fn a_full_file_system_loses_no_durable_event() {
     let scratch = common::scratch();
     let Some(disk) = SmallFileSystem::mount(&scratch.path().join("disk"), 24 << 20) else {
-        progress::skip("a small tmpfs cannot be mounted here, which takes root");
+        testkit::skip("a small tmpfs cannot be mounted here, which takes root");
         return;
     };
     let directory = disk.0.join("day");

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use common::{append, event, events, read, small};
 use disruptor_journal::{Reader, Retention, Sequence, SyncPolicy, tools};
-use progress::until;
+use testkit::until;
 
 /// The directory in which the child works.
 const DIRECTORY: &str = "JOURNAL_KILL_DIRECTORY";

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use common::{append, events, read, segments, small};
 use disruptor_journal::{Follow, Reader, Retention, tools};
-use progress::until;
+use testkit::until;
 
 /// Opens a journal by the path `given`, calls `moves` to change where that leads, and uses everything that
 /// was open. The journal's directory is then at `now`.

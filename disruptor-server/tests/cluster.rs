@@ -6,45 +6,16 @@ mod client;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use client::{Answer, begin, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
-use progress::{Patience, until, within};
 use serde_json::{Value, json};
+use testkit::{Nats, Patience, free_port, until, within};
 
-/// A nats-server with JetStream on loopback. It ends with this value.
-struct Nats(Child, String);
-
-impl Nats {
-    fn start(directory: &Path) -> Self {
-        let port = free_port();
-        let program = std::env::var_os("NATS_SERVER").expect("run the test through ci/nats");
-        let child = Command::new("setpriv")
-            .args(["--pdeathsig", "KILL"])
-            .arg(program)
-            .args(["--addr", "127.0.0.1", "--port", &port.to_string(), "--jetstream", "--store_dir"])
-            .arg(directory.join("nats"))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("nats-server starts");
-        Self(child, format!("nats://127.0.0.1:{port}"))
-    }
-}
-
-impl Drop for Nats {
-    fn drop(&mut self) {
-        self.0.kill().expect("it runs");
-        self.0.wait().expect("it has ended");
-    }
-}
-
-fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("an address").port()
+fn start_nats(scratch: &Path) -> Nats {
+    Nats::start(&scratch.join("nats"), Nats::JETSTREAM)
 }
 
 /// Starts a server of the cluster. The first one has no seed.
@@ -54,7 +25,7 @@ fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server,
         node: Some(node.to_owned()),
         bind: Some(([127, 0, 0, 1], gossip).into()),
         seeds: seed.map(|port| format!("127.0.0.1:{port}")).into_iter().collect(),
-        nats: vec![nats.1.clone()],
+        nats: vec![nats.url()],
         ..ClusterSettings::default()
     };
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.join(node)).cluster(settings);
@@ -103,7 +74,7 @@ fn wait(server: SocketAddr, check: impl Fn(&Value) -> bool) {
 fn pipelines_have_copies_that_take_over() {
     within("pipelines have copies that take over", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = Nats::start(scratch.path());
+        let nats = start_nats(scratch.path());
         let (first, gossip) = start(&nats, scratch.path(), "a", None);
         let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
         let (a, b) = (first.address(), second.address());
@@ -170,7 +141,7 @@ fn pipelines_have_copies_that_take_over() {
 fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
     within("the state and the counts of a custom stage survive failovers", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = Nats::start(scratch.path());
+        let nats = start_nats(scratch.path());
         let (first, gossip) = start(&nats, scratch.path(), "a", None);
         let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
         let servers = [first.address(), second.address()];
@@ -628,7 +599,7 @@ fn a_replicated_pipeline_needs_a_cluster() {
 fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
     within("servers of a cluster start, stop and are dropped inside a runtime", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = Nats::start(scratch.path());
+        let nats = start_nats(scratch.path());
         tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
             let (first, gossip) = start(&nats, scratch.path(), "a", None);
             let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));

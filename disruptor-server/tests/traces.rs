@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::channel;
 
 use disruptor_server::Server;
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 /// Reads a request, answers it, and returns its head and body.
 fn serve(mut connection: TcpStream) -> (String, Vec<u8>) {

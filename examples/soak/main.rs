@@ -22,9 +22,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use oracle::Findings;
-use progress::Patience;
 use random::mix;
 use scenario::Scenario;
+use testkit::Patience;
 
 fn main() -> ExitCode {
     let arguments: Vec<u64> = std::env::args().skip(1).filter_map(|argument| argument.parse().ok()).collect();

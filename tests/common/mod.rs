@@ -9,7 +9,7 @@ use std::thread;
 use disruptor_pipeline::Monitor;
 
 pub(crate) use few::FewTypes;
-pub(crate) use progress::{LONG, until, within};
+pub(crate) use testkit::{LONG, until, within};
 
 /// Waits until every stage has ended.
 pub(crate) fn until_ended(monitor: &Monitor) {
@@ -49,12 +49,12 @@ impl Gate {
     pub(crate) fn pass(&self) {
         self.state().reached = true;
         self.0.1.notify_all();
-        drop(progress::wait("the gate is opened", &self.0.0, &self.0.1, |state| state.open));
+        drop(testkit::wait("the gate is opened", &self.0.0, &self.0.1, |state| state.open));
     }
 
     /// Waits until a thread has arrived at the gate.
     pub(crate) fn reached(&self) {
-        drop(progress::wait("a thread comes to the gate", &self.0.0, &self.0.1, |state| state.reached));
+        drop(testkit::wait("a thread comes to the gate", &self.0.0, &self.0.1, |state| state.reached));
     }
 
     /// Opens the gate for good.

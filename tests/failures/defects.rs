@@ -328,7 +328,7 @@ fn a_pinned_thread_can_pin_a_stage_to_another_core() {
         let cores = usable_cores();
         let (one, other) = (cores[0], cores[cores.len() - 1]);
         if one == other {
-            progress::skip("pinning to another core needs two cores");
+            testkit::skip("pinning to another core needs two cores");
         }
         let pipeline = disruptor! {
             event: i64;

@@ -211,7 +211,7 @@ fn stages_are_pinned_to_any_core_from_a_pinned_thread() {
         let cores = crate::common::usable_cores();
         let (one, other) = (cores[0], cores[cores.len() - 1]);
         if one == other {
-            progress::skip("pinning to another core needs two cores");
+            testkit::skip("pinning to another core needs two cores");
         }
         let mut outer = String::new();
         let mut inner = (String::new(), String::new());

@@ -16,6 +16,7 @@ mod latency;
 use std::error::Error;
 
 use contenders::{Load, Run};
+use testkit::median;
 
 /// The messages of one run.
 const MESSAGES: u64 = 3_000_000;
@@ -57,9 +58,4 @@ fn main() -> Result<(), Box<dyn Error>> {
         latency::measure(rounds)?;
     }
     Ok(())
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }

@@ -18,6 +18,7 @@ mod iceoryx2;
 mod mp;
 
 use race::Contender;
+use testkit::median;
 
 /// The number of slots in each ring.
 pub(crate) const SLOTS: usize = 4096;
@@ -28,11 +29,6 @@ const CONTENDERS: [(&str, &dyn Contender); 4] = [
     ("disruptor-mp", &mp::DisruptorMp),
     ("iceoryx2", &iceoryx2::Iceoryx2),
 ];
-
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_unstable_by(f64::total_cmp);
-    figures[figures.len() / 2]
-}
 
 /// Removes the files of the last race that disruptor-mp has left for its readers.
 fn remove_leftovers() {

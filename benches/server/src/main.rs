@@ -17,6 +17,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use target::{Kind, Target};
+use testkit::median;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -37,11 +38,6 @@ const MEASURES: &[(&str, Measure)] = &[
 ];
 
 const KINDS: [Kind; 3] = [Kind::Reference, Kind::Redis, Kind::Ours];
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
-}
 
 fn main() -> Outcome<()> {
     let mut arguments = std::env::args().skip(1);

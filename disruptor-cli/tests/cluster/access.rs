@@ -5,9 +5,9 @@ use std::fs;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
-use progress::within;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::within;
 
 use crate::rig::{Nats, Node, eventually};
 

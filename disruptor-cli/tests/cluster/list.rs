@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use progress::{until, within};
 use serde_json::json;
+use testkit::{until, within};
 
 use crate::rig::{Nats, Node, eventually};
 

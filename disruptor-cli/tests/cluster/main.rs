@@ -8,9 +8,9 @@ mod list;
 mod rig;
 mod steering;
 
-use progress::within;
 use rig::{Nats, Node};
 use serde_json::Value;
+use testkit::within;
 
 #[test]
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]

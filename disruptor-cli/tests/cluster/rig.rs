@@ -1,16 +1,17 @@
 //! Servers and nats-servers on loopback that a test can kill and restart.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
-use progress::Patience;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testkit::Patience;
+pub(crate) use testkit::free_port;
 
 use crate::common::{Server, errors, serve};
 
@@ -26,49 +27,34 @@ pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T
     }
 }
 
-pub(crate) fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|it| it.local_addr()).expect("a free port").port()
-}
-
-/// A nats-server that exits with the test, even if the test is killed.
+/// A nats-server with a directory of its own.
 pub(crate) struct Nats {
-    child: Option<Child>,
+    server: testkit::Nats,
     directory: TempDir,
     pub(crate) port: u16,
 }
 
 impl Nats {
     pub(crate) fn start() -> Self {
-        Self::with("jetstream { store_dir: store }")
+        Self::with(testkit::Nats::JETSTREAM)
     }
 
     pub(crate) fn with(config: &str) -> Self {
-        let (directory, port) = (tempfile::tempdir().expect("a directory"), free_port());
-        fs::write(directory.path().join("conf"), format!("listen: 127.0.0.1:{port}\n{config}\n"))
-            .expect("written");
-        let mut nats = Self { child: None, directory, port };
-        nats.resume();
-        nats
+        let directory = tempfile::tempdir().expect("a directory");
+        let server = testkit::Nats::start(directory.path(), config);
+        Self { port: server.port(), server, directory }
     }
 
     pub(crate) fn url(&self) -> String {
-        format!("nats://127.0.0.1:{}", self.port)
+        self.server.url()
     }
 
     pub(crate) fn resume(&mut self) {
-        let program = std::env::var_os("NATS_SERVER").expect("`ci/nats` sets it");
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).arg(program).args(["--config", "conf"]);
-        command.current_dir(self.directory.path()).stdout(Stdio::null()).stderr(Stdio::null());
-        self.child = Some(command.spawn().expect("nats-server starts"));
-        eventually(|| TcpStream::connect(("127.0.0.1", self.port)).map_err(|error| error.to_string()));
+        self.server.resume();
     }
 
     pub(crate) fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("it runs");
-            child.wait().expect("it has ended");
-        }
+        self.server.kill();
     }
 
     /// Restarts it with the data that [`back_up`](Self::back_up) has saved, or without any.
@@ -118,12 +104,6 @@ impl Nats {
             let logs = self.logs();
             check(&logs).then_some(()).ok_or(format!("the logs are {logs:?}"))
         });
-    }
-}
-
-impl Drop for Nats {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
 
-use progress::{until, within};
 use serde_json::{Value, json};
+use testkit::{until, within};
 
 use crate::common::Server;
 use crate::rig::{Nats, Node};

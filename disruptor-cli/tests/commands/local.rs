@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use progress::within;
+use testkit::within;
 
 const ORDERS: &str = "name: orders
 flow: < check -> hide >

@@ -14,8 +14,8 @@ use std::time::Duration;
 use fastrand::Rng;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use progress::Patience;
 use serde_json::{Value, json};
+use testkit::Patience;
 
 use crate::common::PROGRAM;
 

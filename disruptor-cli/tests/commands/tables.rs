@@ -6,8 +6,8 @@ use std::net::{Shutdown, TcpStream};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use progress::{Patience, within};
 use serde_json::{Value, json};
+use testkit::{Patience, within};
 
 use crate::common::{Server, errors};
 

@@ -13,8 +13,8 @@ use disruptor_cluster::replication::Consistency;
 use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Outcome};
 use nodes::Node;
-use progress::{LONG, within};
 use servers::Server;
+use testkit::{LONG, within};
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, Weak};
 use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
 use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Options, Retention, Start, Stream};
-use progress::{LONG, until};
+use testkit::{LONG, until};
 
 use crate::servers::Server;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use disruptor_cluster::replication::{Consistency, Role, moved_aside};
 use disruptor_engine::{Options, PublishError, Start};
-use progress::{LONG, until, within};
 use tempfile::TempDir;
+use testkit::{LONG, until, within};
 
 use crate::nodes::{Node, random};
 use crate::servers::Server;

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_cluster::replication::{Consistency, Role};
 use disruptor_engine::Start;
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 use crate::nodes::{Node, random};
 use crate::servers::Server;

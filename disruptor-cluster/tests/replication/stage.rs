@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_cluster::replication::{Consistency, Replicate};
 use disruptor_pipeline::disruptor;
-use progress::within;
+use testkit::within;
 
 use crate::nodes::Node;
 use crate::servers::Server;

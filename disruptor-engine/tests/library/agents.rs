@@ -10,7 +10,7 @@ use disruptor_engine::{
     Agent, AgentOptions, AgentState, AlertLimits, AlertReason, BoxError, Consumer, Context, Control, Engine,
     EngineBuilder, Error, Options, Retention, Sequence, Start, Stream,
 };
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 fn engine() -> EngineBuilder<u64> {
     Engine::builder()

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Options};
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 const MESSAGES: u64 = 4_000;
 const PUBLISHERS: u64 = 3;

@@ -12,7 +12,7 @@ use disruptor_engine::{
     Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Start, Stream, WhenFull,
 };
 use disruptor_journal::{Decode, Encode, Encoder};
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 /// A message as the build `VERSION` knows it. The second build has added the fee.
 #[derive(Debug, Default)]

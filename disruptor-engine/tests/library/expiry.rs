@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use disruptor_engine::{Options, Retention, Start};
-use progress::until;
+use testkit::until;
 
 #[test]
 fn events_of_a_quiet_stream_expire_once_they_are_handled() {

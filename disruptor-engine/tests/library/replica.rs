@@ -7,7 +7,7 @@ use disruptor_engine::replica::{Batch, Replica, Source, cut};
 use disruptor_engine::{
     CommitError, Consumer, Message, Options, Outcome, PublishError, Sequence, Start, Stream,
 };
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 const COPY: &str = "replicate";
 

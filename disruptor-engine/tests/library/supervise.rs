@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use disruptor_engine::replica::{Batch, Replica, Source};
 use disruptor_engine::supervise::{Backoff, Failure, Plan, Progress, Retry, Step, Supervisor, Taken, Task};
 use disruptor_engine::{BoxError, Event, Options, Outcome, Retention, Sequence, Start, Stream};
-use progress::{until, within};
+use testkit::{until, within};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use disruptor_ipc::Options;
-use progress::until;
+use testkit::until;
 
 const PART: &str = "DISRUPTOR_TEST_PART";
 const FOLDER: &str = "DISRUPTOR_TEST_FOLDER";

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Filter, Poll, Sequence, disruptor};
-use progress::within;
 use tempfile::TempDir;
+use testkit::within;
 
 disruptor! { struct Checked; event: u64; ring: 64; < check -> book > }
 disruptor! { struct Changed; event: u64; ring: 8; change(&mut *); < change -> book > }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Sequence, disruptor};
-use progress::within;
+use testkit::within;
 
 disruptor! { struct Line; event: u64; ring: 8; < first -> second > }
 

@@ -8,8 +8,8 @@ use std::thread;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Error, Observer, Options, Processes, Ring, Tap};
 use disruptor_pipeline::{Sequence, disruptor};
-use progress::within;
 use tempfile::TempDir;
+use testkit::within;
 
 disruptor! { struct Yields; event: u64; ring: 8; wait: Yielding; < read > }
 
@@ -94,7 +94,7 @@ fn file_of_another_user_is_used_only_if_that_user_is_trusted() {
     within("another user", || {
         let (folder, options, file) = abandoned();
         if chown(file, Some(USER), None).is_err() {
-            return progress::skip("only root can give a file to another user");
+            return testkit::skip("only root can give a file to another user");
         }
         let _tap = Tap::<u64>::create(&options, 8).expect("it is free");
         chown(folder.path().join("disruptor-tap.numbers"), Some(USER), None).expect("as before");

@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring};
 use disruptor_journal::{Error, Journal, Reader};
 use disruptor_pipeline::{All, disruptor};
-use progress::until;
+use testkit::until;
 
 use crate::common::{LIMIT, Other, options, played};
 

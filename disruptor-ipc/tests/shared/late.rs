@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Error, Late, Observer, Options, Owner, Processes, Ring, Status, Tap, Watch};
 use disruptor_pipeline::{JoinError, Poll, disruptor};
-use progress::within;
+use testkit::within;
 
 /// Long enough for a poll, and short enough for a test that waits for nothing.
 const SHORT: Duration = Duration::from_millis(20);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::LIMIT;
 use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, TapFile, Watch};
 use disruptor_pipeline::{Filter, Handler as _, disruptor};
-use progress::within;
+use testkit::within;
 
 /// The padding between the fields has no value of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Shareable)]
@@ -272,10 +272,10 @@ fn tap_that_is_too_large_is_refused() {
 #[test]
 fn part() {
     if crate::common::played().is_some() {
-        let watch = Watch::new(crate::common::options("events")).holds_back(progress::LONG);
+        let watch = Watch::new(crate::common::options("events")).holds_back(testkit::LONG);
         let _observer = Observer::<Event>::open(watch).expect("there is a seat");
         println!("ready");
-        thread::sleep(progress::LONG);
+        thread::sleep(testkit::LONG);
     }
 }
 

@@ -6,8 +6,8 @@ use std::thread;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes};
 use disruptor_pipeline::{Sequence, disruptor};
-use progress::within;
 use tempfile::TempDir;
+use testkit::within;
 
 disruptor! {
     /// The stage parks at once, so that a lost wake-up hangs.

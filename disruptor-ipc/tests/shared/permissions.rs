@@ -46,7 +46,7 @@ fn a_removed_file_is_named_as_the_cause() {
         let late = producer.publish_within(Duration::from_millis(1), |_| {}).expect_err("the ring is full");
         ring.explain(late).to_string()
     };
-    progress::until("the first stage", || ring.snapshot().stages[0].backlog == 0);
+    testkit::until("the first stage", || ring.snapshot().stages[0].backlog == 0);
     assert!(!ring.is_removed() && explain().ends_with("start it"));
 
     fs::remove_file(folder.path().join("disruptor.ticks")).expect("removed");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Shareable, Status, Text};
 use disruptor_pipeline::{PollError, Poller, TryPublishError, disruptor};
-use progress::within;
+use testkit::within;
 
 #[derive(Clone, Debug, Default, Shareable)]
 struct Trade {

@@ -11,7 +11,7 @@ use std::{env, process, thread};
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{OnDeath, Options, Processes, Ring, Shareable, Status};
 use disruptor_pipeline::{Filter, Sequence, disruptor};
-use progress::within;
+use testkit::within;
 
 #[derive(Debug, Default, Shareable)]
 struct Item {

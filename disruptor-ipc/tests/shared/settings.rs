@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::folder;
 use disruptor_ipc::{Elsewhere, Error, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Running, Sequence, SpawnError, disruptor};
-use progress::within;
+use testkit::within;
 
 fn work(_: &u64, _: Sequence, _: bool) {}
 
@@ -27,7 +27,7 @@ fn two_cores() -> Option<[usize; 2]> {
 
 #[test]
 fn each_stage_gets_its_own_core_of_the_list() {
-    let Some(list) = two_cores() else { return progress::skip("this needs two cores") };
+    let Some(list) = two_cores() else { return testkit::skip("this needs two cores") };
     let folder = folder();
     let options = Options::new("pair").folder(folder.path());
     let creator = Pair { first: work, second: Elsewhere }.pipeline().cores(list);

@@ -7,7 +7,7 @@ use std::thread;
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Options, Processes, Shareable};
 use disruptor_pipeline::{Poller, disruptor};
-use progress::within;
+use testkit::within;
 
 #[derive(Clone, Copy, Default, Shareable)]
 struct Order {

@@ -3,9 +3,9 @@
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Options, Processes, Ring, Snapshot};
 use disruptor_pipeline::{Metrics, Monitor, disruptor};
-use progress::within;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
+use testkit::within;
 
 const EVENTS: u64 = 10;
 

@@ -81,7 +81,7 @@ mod tests {
         let file = crate::storage::create(&path, "file").expect("made");
         file.set_len(1 << 16).expect("lengthened");
         let Some(direct) = Direct::open(&path) else {
-            return progress::skip(&format!("{} takes no O_DIRECT", path.display()));
+            return testkit::skip(&format!("{} takes no O_DIRECT", path.display()));
         };
         let memory: Vec<u8> = (0..40_000_u32).map(|place| (place % 251) as u8 | 1).collect();
         let begin = to_block(&memory);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use disruptor_journal::{Check, Follow, Options, Retention, SyncPolicy};
-use progress::until;
+use testkit::until;
 
 use crate::common::{append, events, read, segments};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::{self, append, events, read, segments, small, with_extension};
 use disruptor_journal::{Check, Error, Journal, Options, Reader, Retention, Snapshots, SyncPolicy};
-use progress::{Patience, until};
+use testkit::{Patience, until};
 
 const POLICIES: [SyncPolicy; 3] =
     [SyncPolicy::Batch, SyncPolicy::Interval(Duration::from_millis(2)), SyncPolicy::None];

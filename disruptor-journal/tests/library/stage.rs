@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use crate::common::{FailsOnce, small};
 use disruptor_journal::{Error, Journal, Reader, Sequence};
 use disruptor_pipeline::{All, BoxError, Handler, HandlerResult, Publisher, disruptor};
-use progress::within;
+use testkit::within;
 
 #[derive(Default)]
 struct Order {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use disruptor_server::Server;
-use progress::until;
+use testkit::until;
 
 use crate::client::{call, start};
 

@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use progress::{LONG, within};
 use serde_json::Value;
+use testkit::{LONG, within};
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Message, WebSocket};
 

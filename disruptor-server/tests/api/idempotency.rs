@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Barrier;
 use std::thread;
 
-use progress::LONG;
 use serde_json::{Value, json};
+use testkit::LONG;
 
 use crate::client::{Answer, EVENTS, call, curl, get, read_head, start};
 

@@ -1,6 +1,6 @@
 //! Several dead letters for one event.
 
-use progress::{LONG, until, within};
+use testkit::{LONG, until, within};
 
 use crate::client::{call, curl, get, start};
 

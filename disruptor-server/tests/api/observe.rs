@@ -8,8 +8,8 @@ use disruptor_engine::{AgentOptions, AlertLimits, BoxError, Context, Control, En
 use disruptor_pipeline::disruptor;
 use disruptor_server::pipeline::{Event, Stage, Verdict};
 use disruptor_server::{Builder, Server};
-use progress::until;
 use serde_json::{Value, json};
+use testkit::until;
 
 use crate::client::{EVENTS, curl, get};
 

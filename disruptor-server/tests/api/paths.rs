@@ -4,11 +4,11 @@ use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
 use disruptor_server::Server;
-use progress::LONG;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestError, TestRng, TestRunner};
+use testkit::LONG;
 
 use crate::client::{EVENTS, get, read_head};
 

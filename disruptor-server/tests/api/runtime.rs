@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use disruptor_server::pipeline::{Event, Verdict};
 use disruptor_server::{Error, Server, try_file};
-use progress::within;
+use testkit::within;
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use disruptor_engine::{BoxError, Event, Outcome};
 use disruptor_server::pipeline::{Pipeline, Stage, StageKinds, Verdict, replayed};
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 use super::{await_error, create, definition, publish, settle};
 

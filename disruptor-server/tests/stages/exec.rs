@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use disruptor_engine::{Outcome, Start};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use progress::within;
+use testkit::within;
 
 use crate::{create, definition, publish, read_all, settle};
 
@@ -72,7 +72,7 @@ fn program_that_cannot_work_loses_no_event() {
         let text = "name: orders\nstages: {score: {exec: {program: score}}}";
         let broken = create(scratch.path(), text, &kinds("echo 'no module scores' >&2; exit 1"));
         publish(&broken, ["1".to_owned()]);
-        let mut patience = progress::Patience::default();
+        let mut patience = testkit::Patience::default();
         let error = loop {
             if let Some(error) = broken.status().stages[0].last_error.clone() {
                 break error;
@@ -80,7 +80,7 @@ fn program_that_cannot_work_loses_no_event() {
             patience.check("the stage says what is wrong");
         };
         assert!(error.contains("exit code 1: no module scores"), "{error}");
-        assert_eq!(broken.stop(progress::LONG), Vec::<String>::new());
+        assert_eq!(broken.stop(testkit::LONG), Vec::<String>::new());
         drop(broken);
         let repaired = Pipeline::open(scratch.path(), &kinds("exec cat")).expect("opened");
         settle(&repaired);

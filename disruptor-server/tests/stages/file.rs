@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use progress::{LONG, within};
 use tempfile::TempDir;
+use testkit::{LONG, within};
 
 use crate::{await_error, create, data, publish, settle};
 

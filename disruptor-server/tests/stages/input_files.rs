@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use disruptor_server::api::InputStatus;
 use disruptor_server::pipeline::Pipeline;
-use progress::{Patience, within};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
+use testkit::{Patience, within};
 
 use crate::create;
 use crate::inputs::{append, events, reading};

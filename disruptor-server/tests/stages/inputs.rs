@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use disruptor_engine::Start;
 use disruptor_server::pipeline::{Allowed, InputState, InputStatus, Pipeline, StageKinds};
-use progress::{Patience, within};
+use testkit::{Patience, within};
 
 use crate::{create, definition, read_all};
 

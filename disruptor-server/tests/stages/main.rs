@@ -20,8 +20,8 @@ use std::time::Duration;
 use disruptor_engine::config::Document;
 use disruptor_engine::{BoxError, Event, Outcome, Start};
 use disruptor_server::pipeline::{Allowed, Definition, Pipeline, PipelineState, Reader, StageKinds, Verdict};
-use progress::{LONG, Patience, within};
 use target::Target;
+use testkit::{LONG, Patience, within};
 
 fn definition(text: &str) -> Definition {
     Document::parse("", text.as_bytes()).and_then(|document| document.get()).expect("valid")

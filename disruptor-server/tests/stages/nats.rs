@@ -3,53 +3,30 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions, jetstream};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use futures_util::StreamExt;
-use progress::{LONG, Patience, within};
+use testkit::{LONG, Nats, Patience, within};
 use tokio::runtime::Runtime;
 
 use crate::{await_error, create, definition, publish, settle};
 
-/// A NATS server on this machine. It ends when this is dropped.
+/// A nats-server with JetStream that requires a login.
 struct Server {
-    process: Child,
+    nats: Nats,
     port: u16,
 }
 
 impl Server {
-    /// Starts a server with JetStream. Port 0 takes a free one.
-    fn start(data: &Path, port: u16) -> Self {
-        Self::start_with(data, port, "authorization: {user: gateway, password: secret}")
+    fn start(data: &Path) -> Self {
+        Self::start_with(data, "authorization: {user: gateway, password: secret}")
     }
 
-    fn start_with(data: &Path, port: u16, config: &str) -> Self {
-        fs::write(data.join("nats.conf"), config).expect("written");
-        let program = std::env::var("NATS_SERVER").expect("`ci/nats` sets it");
-        let port = if port == 0 { "-1".to_owned() } else { port.to_string() };
-        let process = Command::new(program)
-            .args(["--addr", "127.0.0.1", "--port", &port, "--jetstream", "--store_dir"])
-            .args([data.join("jetstream").as_path(), "--ports_file_dir".as_ref(), data])
-            .args(["--config".as_ref(), data.join("nats.conf").as_path()])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("started");
-        let ports = data.join(format!("nats-server_{}.ports", process.id()));
-        let mut patience = Patience::default();
-        let port = loop {
-            let text = fs::read_to_string(&ports).unwrap_or_default();
-            let found = text.split("://127.0.0.1:").nth(1).map(|rest| rest.split('"').next());
-            if let Some(port) = found.flatten().and_then(|port| port.parse().ok()) {
-                break port;
-            }
-            patience.check("the NATS server starts");
-            std::thread::sleep(Duration::from_millis(5));
-        };
-        Self { process, port }
+    fn start_with(data: &Path, config: &str) -> Self {
+        let nats = Nats::start(&data.join("nats"), &format!("{}\n{config}", Nats::JETSTREAM));
+        Self { port: nats.port(), nats }
     }
 
     async fn connect(&self) -> Client {
@@ -71,14 +48,6 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
 fn runtime() -> Runtime {
     Runtime::new().expect("a runtime")
 }
@@ -88,7 +57,7 @@ fn runtime() -> Runtime {
 fn nats_gets_events_in_order() {
     within("NATS gets events in order", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start(scratch.path(), 0);
+        let server = Server::start(scratch.path());
         let runtime = runtime();
         let client = runtime.block_on(server.connect());
         let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
@@ -115,7 +84,7 @@ fn nats_gets_events_in_order() {
 fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
     within("JetStream has each event once after restarts on both sides", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start(scratch.path(), 0);
+        let mut server = Server::start(scratch.path());
         let (runtime, place) = (runtime(), scratch.path().join("orders"));
         let stream = jetstream::stream::Config {
             name: "ORDERS".to_owned(),
@@ -139,10 +108,9 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
         settle(&pipeline);
 
         // The server is away for a while.
-        let port = server.port;
-        drop(server);
+        server.nats.kill();
         publish(&pipeline, (10..20).map(|n| n.to_string()));
-        let server = Server::start(scratch.path(), port);
+        server.nats.resume();
         settle(&pipeline);
 
         // A crash before the position was stored looks like this.
@@ -178,7 +146,7 @@ authorization: {users: [
 fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
     within("the permission to publish is enough, and refusals aren't handled", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let server = Server::start_with(scratch.path(), 0, RESTRICTED);
+        let server = Server::start_with(scratch.path(), RESTRICTED);
         let runtime = runtime();
         let client = runtime.block_on(server.connect());
         let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
@@ -214,7 +182,7 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
 fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
     within("a full stream makes the stage wait, and a large message doesn't", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (server, runtime) = (Server::start(scratch.path(), 0), runtime());
+        let (server, runtime) = (Server::start(scratch.path()), runtime());
         let config = jetstream::stream::Config {
             name: "ORDERS".to_owned(),
             subjects: vec!["orders.>".to_owned()],
@@ -254,7 +222,7 @@ fn tls_needs_a_trusted_certificate() {
         fs::write(&certificate, own.cert.pem()).expect("written");
         fs::write(&key, own.signing_key.serialize_pem()).expect("written");
         let config = format!("tls: {{cert_file: {certificate:?}, key_file: {key:?}}}");
-        let server = Server::start_with(scratch.path(), 0, &config);
+        let server = Server::start_with(scratch.path(), &config);
         let (place, mut kinds) = (scratch.path().join("orders"), server.kinds());
         let pipeline = create(&place, &server.text("").replace("nats://", "tls://"), &kinds);
         publish(&pipeline, ["1".to_owned()]);

@@ -4,7 +4,7 @@ use std::fs;
 
 use disruptor_engine::{Message, Start};
 use disruptor_server::pipeline::{Pipeline, StageKinds};
-use progress::{LONG, Patience, within};
+use testkit::{LONG, Patience, within};
 
 use crate::{create, definition, publish, read_all, settle};
 

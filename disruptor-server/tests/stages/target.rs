@@ -6,8 +6,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use progress::LONG;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use testkit::LONG;
 
 /// A request that the target got.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use progress::{LONG, within};
+use testkit::{LONG, within};
 
 use crate::target::Target;
 use crate::{allowing, await_error, create, publish, settle};

@@ -138,7 +138,7 @@ fn typo() -> impl Strategy<Value = Typo> {
 /// Nobody writes such bodies by hand, but a program might.
 #[test]
 fn very_long_and_very_deep_chains_are_reported_as_errors() {
-    progress::within("reading long bodies", read_long_bodies);
+    testkit::within("reading long bodies", read_long_bodies);
 }
 
 fn read_long_bodies() {

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use disruptor_journal::{Journal, Options, tools};
-use progress::within;
 use tempfile::TempDir;
+use testkit::within;
 
 const JANUARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/flights-2013-01.csv");
 

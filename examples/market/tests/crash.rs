@@ -8,7 +8,7 @@ use market::exchange::Exchange;
 use market::feed;
 use market::ingestion::Gate;
 use market::trading::State;
-use progress::{LONG, Patience};
+use testkit::{LONG, Patience};
 
 const ORDERS: u64 = 150;
 

@@ -22,7 +22,7 @@ fn guide_shows_each_file() {
 fn programs_find_each_other_and_leave_no_file() {
     let is_there = || Ring::list().expect("shared memory").contains(&"orders".to_owned());
     if is_there() {
-        return progress::skip("this machine already has a ring `orders`");
+        return testkit::skip("this machine already has a ring `orders`");
     }
     let mut risk = Command::new(env!("CARGO_BIN_EXE_risk")).spawn().expect("it starts");
     let gateway = Command::new(env!("CARGO_BIN_EXE_gateway")).output().expect("it runs");

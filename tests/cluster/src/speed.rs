@@ -10,6 +10,7 @@ use crate::client::{Answer, Client};
 use crate::cores::Cores;
 use crate::network::{Host, Hosts};
 use crate::servers::{Programs, Servers};
+use testkit::median;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -67,11 +68,6 @@ pub(crate) fn run(programs: &Programs, options: &Options) -> io::Result<()> {
         println!("median of {consistency}: {rate:.4} M events of 128 bytes a second, {ratio:.2} of {first}");
     }
     Ok(())
-}
-
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_unstable_by(f64::total_cmp);
-    figures[figures.len() / 2]
 }
 
 /// Starts a cluster that the first node leads, measures it, and removes it.

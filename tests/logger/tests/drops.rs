@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use disruptor_pipeline::{Overflow, disruptor};
 use logger::log_by;
-use progress::within;
+use testkit::within;
 
 #[test]
 fn a_log_that_reports_its_own_drops_goes_on() {

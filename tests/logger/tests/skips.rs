@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_pipeline::disruptor;
 use logger::log_by;
-use progress::within;
+use testkit::within;
 
 /// Each report quotes the error, so it is also a line that can't be written.
 #[test]

@@ -25,7 +25,7 @@ fn first_error(what: &str, tokens: impl FnOnce() -> TokenStream + Send + 'static
         let thread = thread::Builder::new().stack_size(8 << 20).spawn(body).expect("a thread");
         thread.join().unwrap_or_else(|payload| resume_unwind(payload))
     };
-    progress::within(what, with_stack)
+    testkit::within(what, with_stack)
 }
 
 fn parse(text: &str) -> TokenStream {

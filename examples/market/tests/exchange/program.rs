@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use progress::{until, within};
+use testkit::{until, within};
 
 const ORDERS: &str = "30000";
 
@@ -167,7 +167,7 @@ fn a_spread_order_goes_on_after_a_restart_and_its_trades_can_be_queried() {
         assert_eq!(ask(&format!(r#"{{"part": {buy}, "parts": 4, "pause": 100}}"#)), r#"{"id":1}"#);
         assert!(ask("{}").contains("missing field"));
         until("the first part has traded", || trades(&exchange) > 0);
-        exchange.engine.stop(progress::LONG).expect("nobody is busy");
+        exchange.engine.stop(testkit::LONG).expect("nobody is busy");
         drop(exchange);
 
         let exchange = start();

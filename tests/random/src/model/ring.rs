@@ -20,7 +20,7 @@ impl Permits {
     }
 
     pub(crate) fn take(&self) {
-        *progress::wait("a permit", &self.0.0, &self.0.1, |permits| *permits > 0) -= 1;
+        *testkit::wait("a permit", &self.0.0, &self.0.1, |permits| *permits > 0) -= 1;
     }
 }
 

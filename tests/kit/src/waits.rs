@@ -3,9 +3,6 @@
 //! A wait has a limit of one minute, but counts only the time in which the test could make progress. While
 //! its threads, or those of the processes that it started, queue for a processor or wait for a disk, the
 //! clock almost stops.
-#![forbid(unsafe_code)]
-
-mod activity;
 
 use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,7 +10,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use activity::Activity;
+use crate::activity::Activity;
 
 /// A timeout for calls that need one and must not reach it. [`within`] fails the test long before.
 pub const LONG: Duration = Duration::from_secs(3_600);
