@@ -185,7 +185,7 @@ impl Pair {
     fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
-        let (nats, admin) = (Some(Nats::start(scratch.path())), format!("Authorization: Bearer {secret}"));
+        let (nats, admin) = (Some(start_nats(scratch.path())), format!("Authorization: Bearer {secret}"));
         Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, nats, scratch }
     }
 
@@ -200,7 +200,7 @@ impl Pair {
 
     fn configure(&self, node: usize, change: impl FnOnce(&mut Value)) -> std::path::PathBuf {
         let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
-        let nats = &self.nats.as_ref().expect("it runs").1;
+        let nats = self.nats.as_ref().expect("it runs").url();
         let cluster = json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [nats]});
         let mut config = json!({"server": {"cluster": cluster, "tokens": [self.token]}});
         config["allow"] = json!({"read": [self.scratch.path()]});
