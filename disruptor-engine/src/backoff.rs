@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The delays between the attempts of an operation that keeps failing.
 ///
-/// The delay doubles up to a maximum. Each one is shortened by a random amount of up to a quarter, so that
+/// The delay doubles up to a maximum. Each delay is shortened by a random amount of up to a quarter, so that
 /// callers that failed together don't retry together.
 ///
 /// ```

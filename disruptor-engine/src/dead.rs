@@ -47,9 +47,9 @@ pub struct DeadLetter<'a> {
 }
 
 impl DeadLetter<'_> {
-    /// Publishes a message for this event, usually `letter.event.message()`. Change the message first if the
-    /// event caused the failure. However often you call this, the event is published only once, because the
-    /// message gets an id.
+    /// Publishes a message for this event, usually `letter.event.message()`. If the event itself caused the
+    /// failure, change the message first. The message gets an id, so repeated calls publish the event only
+    /// once.
     ///
     /// # Errors
     /// As [`Publisher::publish`].
@@ -81,8 +81,8 @@ impl Consumer {
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;
-        // The dead letter is written outside the guard: on a full disk the write blocks, and would block
-        // closing the stream too. The dead letters have their own lock.
+        // The dead letter is written outside the guard. On a full disk the write blocks, and inside the guard
+        // it would also block closing the stream. The dead letters have their own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
@@ -107,8 +107,8 @@ impl DeadLetters {
         Ok(Self { stream })
     }
 
-    /// Like `of`, but returns `None` if no consumer has ever given up, because opening the dead letters
-    /// starts threads.
+    /// Like `of`, but returns `None` if the stream has never had a dead letter. This avoids opening the
+    /// dead-letter stream, which starts threads.
     pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
         core.directory.join(DIRECTORY).is_dir().then(|| Self::of(core)).transpose()
     }
@@ -144,7 +144,7 @@ impl DeadLetters {
         self.publish(Event::decode(0, stored).ok_or_else(damaged)?.message())
     }
 
-    /// Returns the letters from this number on as they are stored, up to about `max_bytes`.
+    /// Returns the dead letters starting at number `from`, in their stored format, up to about `max_bytes`.
     pub(crate) fn stored(&self, from: Sequence, max_bytes: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         let mut consumer = self.stream.consumer(Start::At(from));

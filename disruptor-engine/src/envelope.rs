@@ -69,8 +69,8 @@ impl<'a> Message<'a> {
     }
 
     /// Sets an id that makes publishing idempotent. A second message with the same id isn't published, and
-    /// its receipt has the sequence of the first. The stream knows the ids of the last
-    /// [`Options::id_window`](crate::Options::id_window) events, also after a restart.
+    /// its receipt has the sequence of the first message. The stream remembers the ids of the last
+    /// [`Options::id_window`](crate::Options::id_window) events, even across a restart.
     pub fn id(self, id: &'a str) -> Self {
         Self { id: Some(id), ..self }
     }
@@ -97,7 +97,7 @@ impl<'a> Message<'a> {
         Self { causation: Some(causation), ..self }
     }
 
-    /// Sets the time at which the event happened. Without it, that is the time of publishing.
+    /// Sets the time at which the event happened. The default is the time at which it is published.
     pub fn time(self, time: SystemTime) -> Self {
         Self { time: Some(time), ..self }
     }
@@ -295,8 +295,8 @@ impl<'a> Event<'a> {
         stored.get(1).is_some_and(|flags| flags & DUE != 0)
     }
 
-    /// Returns the time at which a timer publishes the event. Consumers don't get events that still have this
-    /// time.
+    /// Returns the time at which a timer will publish the event. Consumers don't receive events that still
+    /// have a due time.
     pub(crate) fn due(&self) -> Option<SystemTime> {
         self.message().due
     }
@@ -343,7 +343,7 @@ fn put_text(into: &mut Vec<u8>, text: Option<&str>) {
 
 /// Returns a time as it is stored.
 pub(crate) fn nanos(time: SystemTime) -> u64 {
-    // Times before 1970 or after 2554 don't fit, and become the nearest one that does.
+    // Times before 1970 or after 2554 are out of range, and are clamped.
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     u64::try_from(since).unwrap_or(u64::MAX)
 }

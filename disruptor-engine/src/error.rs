@@ -56,7 +56,7 @@ pub enum Error {
         /// The name.
         name: String,
     },
-    /// The stream is closed, and another one may use its directory.
+    /// The stream is closed, and another stream may now be using its directory.
     #[error("the stream is closed, and its directory may have another owner: open it again to write")]
     Fenced,
     /// The options of an engine's agents are invalid or inconsistent.
@@ -148,8 +148,8 @@ pub enum PublishError {
         /// The stored event at which the requests differ.
         sequence: Sequence,
     },
-    /// The stream knows the [idempotency key](crate::IdempotencyKey), but its first events are too old to
-    /// compare.
+    /// The stream remembers the [idempotency key](crate::IdempotencyKey), but the key's first events are too
+    /// old to compare.
     #[error("the idempotency key was used up to event {last}, and its first events are too old to compare")]
     KeyExpired {
         /// The last event with the key.

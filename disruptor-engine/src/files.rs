@@ -118,7 +118,7 @@ pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Er
 pub(crate) fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<File> {
     let unfinished = path.with_extension("unfinished");
     if let Some(mode) = mode {
-        // A leftover may have wider permissions. If it can't be removed, the next step fails.
+        // A leftover file may have wider permissions. If it can't be removed, the next step fails.
         let _ = fs::remove_file(&unfinished);
         File::options().write(true).create_new(true).mode(mode).open(&unfinished)?;
     }

@@ -9,13 +9,14 @@ use crate::supervise::{AgentState, Status};
 /// A backlog is too large if the consumer needs longer than this to clear it.
 const MAX_BACKLOG_TIME: Duration = Duration::from_secs(10);
 
-/// How long a backlog must have been too large. A shorter one may be a burst.
+/// How long a backlog must stay too large before it is reported. A backlog that clears sooner may be just a
+/// burst.
 const BACKLOG_WINDOW: Duration = Duration::from_secs(30);
 
 /// The time within which restarts and errors are counted.
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
-/// The time between two readings that are kept for these windows.
+/// The interval at which readings are kept for the backlog and failure windows.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The limits beyond which an agent or a stage is reported.
@@ -31,9 +32,9 @@ pub struct AlertLimits {
 }
 
 impl Default for AlertLimits {
-    /// Reports an agent that stays at one message for 10 seconds, has had more than 10 seconds of work
-    /// waiting for half a minute, or was restarted three times or failed 60 times within a minute. Latency
-    /// has no limit.
+    /// Returns the default limits. An agent is reported if it spends 10 seconds on one message, or has a
+    /// backlog of more than 10 seconds of work for half a minute. It is also reported after three restarts or
+    /// 60 failures within a minute. Latency has no limit.
     fn default() -> Self {
         Self {
             busy_for: Duration::from_secs(10),
@@ -47,12 +48,12 @@ impl Default for AlertLimits {
 }
 
 impl AlertLimits {
-    /// Sets how long an agent may stay at one message, whether in one call or across retries.
+    /// Sets how long an agent may spend on one message, whether in one call or across retries.
     pub fn busy_for(self, busy_for: Duration) -> Self {
         Self { busy_for, ..self }
     }
 
-    /// Sets how long an agent may stay at one message before a server's alert becomes critical. The default
+    /// Sets how long an agent may spend on one message before a server's alert becomes critical. The default
     /// is a minute.
     pub fn critical_after(self, critical_after: Duration) -> Self {
         Self { critical_after, busy_for: self.busy_for.min(critical_after), ..self }
@@ -106,13 +107,14 @@ pub enum AlertReason {
 pub struct Reading {
     /// It has handled every event below this sequence.
     pub position: u64,
-    /// The event that it is handling. Within a batch, this moves while the position doesn't.
+    /// The event that is being handled. Within a batch, this advances while the position stays the same.
     pub current: Option<u64>,
     /// The published events that it hasn't handled.
     pub lag: u64,
-    /// The part of the lag that its upstream has released. It is responsible only for these events.
+    /// The part of the lag that upstream consumers have already released. The agent or stage is responsible
+    /// only for these events.
     pub waiting: u64,
-    /// How long its present call has taken.
+    /// How long the current call has been running.
     pub busy_for: Option<Duration>,
     /// The latency of its last events.
     pub latency: Option<Duration>,
@@ -148,11 +150,11 @@ impl From<&Status> for Reading {
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[doc(hidden)]
 pub struct Violation {
-    /// Which one.
+    /// Which limit is exceeded.
     pub reason: AlertReason,
     /// Whether the consumer counts as not working at all.
     pub is_critical: bool,
-    /// For how long, if the rule knows.
+    /// How long the limit has been exceeded, if the rule tracks that.
     pub duration: Option<Duration>,
 }
 
@@ -172,18 +174,18 @@ struct Sample {
     reading: Reading,
 }
 
-/// Remembers the last minute of an agent or a stage. What it keeps doesn't depend on limits, so that callers
-/// with different limits can share it.
+/// Keeps the last minute of readings for an agent or a stage. The readings don't depend on limits, so callers
+/// with different limits can share a tracker.
 #[derive(Clone, Debug)]
 pub struct Tracker {
     last: Sample,
     /// Earlier readings, the oldest first. There is at least one.
     samples: VecDeque<Sample>,
-    /// Since when events have waited at the present position.
+    /// The time since which events have been waiting while the position hasn't moved.
     stalled_since: Option<Instant>,
-    /// The furthest event that the consumer has begun at this position.
+    /// The highest event that the consumer has started to handle while at this position.
     furthest: Option<u64>,
-    /// Its failures before it got to this position.
+    /// The consumer's number of failures before it reached this position.
     errors_before: u64,
 }
 
@@ -205,7 +207,7 @@ impl Tracker {
     /// Adds a reading. Call this every few seconds, or more often.
     pub fn record(&mut self, reading: Reading, now: Instant) {
         let before = self.last.reading;
-        // Time spent paused doesn't count, and counters that decrease mean that the consumer is a new one.
+        // Time spent paused doesn't count. If a counter decreases, the consumer was replaced by a new one.
         let is_new = reading.errors < before.errors || reading.restarts < before.restarts;
         if reading.is_paused || before.is_paused || is_new {
             *self = Self::new(reading, now);
@@ -214,8 +216,8 @@ impl Tracker {
         if reading.position != before.position {
             (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
         }
-        // Within a long batch or a replay, only the current event advances. It also moves during retries, but
-        // that isn't progress.
+        // During a long batch or a replay, the current event advances but the position doesn't. The current
+        // event also changes during retries, but that isn't progress.
         if reading.current > self.furthest && reading.errors == self.errors_before {
             (self.stalled_since, self.furthest) = (None, reading.current);
         }

@@ -1,8 +1,8 @@
 //! Idempotency keys: one key for all events of a request.
 //!
-//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …, or `KEY-3`, `KEY-3/1`, … in part 3. Another key could
-//! produce the same string, so each event also has a [`Mark`], which says how to parse its id and what
-//! follows it.
+//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. In part 3, for example, they get `KEY-3`, `KEY-3/1`, ….
+//! Another key could produce the same string, so each event also has a [`Mark`]. The mark says how to parse
+//! the id, and what follows the event.
 
 use std::fmt::Write;
 
@@ -18,8 +18,8 @@ pub struct IdempotencyKey<'a> {
     pub(crate) next: Next,
 }
 
-/// What follows an event under the same [`IdempotencyKey`]. It distinguishes a longer request from the retry
-/// of a partially stored one.
+/// What follows an event under the same [`IdempotencyKey`]. The stream uses this to distinguish a longer
+/// request from the retry of a partially stored request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
@@ -47,7 +47,7 @@ impl<'a> IdempotencyKey<'a> {
         Self { part: Some(number), ..self }
     }
 
-    /// Says that earlier calls have published this many events of the request.
+    /// Declares that earlier calls have already published this many events of the request.
     pub fn after(self, events: u32) -> Self {
         Self { first: events, ..self }
     }
@@ -106,7 +106,7 @@ impl<'a> IdempotencyKey<'a> {
     }
 }
 
-/// Splits off the number behind the last separator.
+/// Splits off the number after the last separator.
 pub(crate) fn split_number(id: &str, separator: char) -> Option<(&str, u32)> {
     let (rest, number) = id.rsplit_once(separator)?;
     Some((rest, number.parse().ok()?))

@@ -51,7 +51,7 @@ pub trait Agent<M: MessageType> {
     /// letter](crate::Stream::dead_letters).
     fn handle(&mut self, message: &M, context: &mut Context<'_, M>) -> Result<(), BoxError>;
 
-    /// Returns the state after all messages so far, or `None` if the agent has no state.
+    /// Returns the state that results from all messages handled so far, or `None` if the agent has no state.
     fn save(&self) -> Option<Vec<u8>> {
         None
     }
@@ -102,7 +102,7 @@ impl<'a, M: MessageType> Context<'a, M> {
     /// Publishes a message that is caused by the current one.
     ///
     /// If the ring is full, the message waits in the agent's [outbox](super::AgentOptions::outbox). If the
-    /// current message is redelivered, the same call publishes no duplicate.
+    /// current message is redelivered and the agent repeats this call, no duplicate is published.
     ///
     /// # Errors
     /// Returns a [`PublishError`]. Propagate it with `?`: the engine then retries the current message later.
@@ -114,7 +114,7 @@ impl<'a, M: MessageType> Context<'a, M> {
     /// [`publish`](Self::publish).
     ///
     /// # Errors
-    /// As `publish`; [`PublishError::InMemory`] if the engine is in memory, which has no timers.
+    /// Fails like `publish`. An in-memory engine has no timers, so it returns [`PublishError::InMemory`].
     pub fn publish_at(&mut self, due: SystemTime, message: M) -> Result<(), PublishError> {
         self.publish_when(message, Some(due))
     }

@@ -13,7 +13,7 @@ use super::{Backend, Engine, MessageType};
 use crate::health::{AlertLimits, AlertReason, Reading, Tracker};
 use crate::supervise::{Latency, Status as AgentStatus};
 
-/// The time between two readings of the agents.
+/// How often the status of the agents is read.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A report about an agent. It prints as a sentence.
@@ -57,7 +57,7 @@ impl fmt::Display for Alert {
 
 pub(super) type Hook = Box<dyn FnMut(&Alert) + Send>;
 
-/// Reads the agents of an engine for the rules.
+/// Reads the status of an engine's agents, as input for the alert rules.
 pub(super) struct Probe {
     lags: Lags,
     agents: Vec<Arc<Shared>>,
@@ -79,7 +79,7 @@ impl Probe {
         statuses.into_iter().enumerate().map(read).collect()
     }
 
-    /// Applies the rules every second, until the other end of `stops` is dropped.
+    /// Evaluates the alert rules every second, until the sender of the `stops` channel is dropped.
     pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
         let mut reported = BTreeSet::new();
@@ -110,7 +110,7 @@ impl<M: MessageType> Engine<M> {
         Probe { lags: self.backend.lags(), agents: self.agents.clone(), upstream }
     }
 
-    /// Returns for each agent its status, what the rules need, and its direct upstream agents.
+    /// Returns each agent's status, its input for the alert rules, and its direct upstream agents.
     #[doc(hidden)]
     #[must_use]
     pub fn readings(&self) -> Vec<(AgentStatus, Reading, Vec<String>)> {

@@ -63,14 +63,14 @@ impl<M: MessageType> EngineBuilder<M> {
         }
     }
 
-    /// Adds an agent. In a durable engine, a new agent starts with the first message that the stream has.
+    /// Adds an agent. In a durable engine, a new agent starts at the oldest retained message.
     pub fn agent(mut self, agent: AgentOptions<M>) -> Self {
         self.agents.push(agent);
         self
     }
 
-    /// Keeps the messages in a stream in this directory, and opens it if it exists. Without this, the engine
-    /// runs in memory: that is faster, but all messages and states are lost when it stops.
+    /// Stores the messages in a stream in this directory. An existing stream is reopened. By default the
+    /// engine runs in memory, which is faster but loses all messages and agent state when the engine stops.
     pub fn durable(self, directory: impl Into<PathBuf>) -> Self
     where
         M: Encode + Decode,
@@ -78,19 +78,19 @@ impl<M: MessageType> EngineBuilder<M> {
         Self { durable: Some((directory.into(), Codec::new())), ..self }
     }
 
-    /// Sets the options of the stream of a durable engine. The engine sets their [`order`](Options::order)
+    /// Sets the options of a durable engine's stream. The engine sets the [`order`](Options::order) option
     /// itself.
     pub fn stream(self, stream: Options) -> Self {
         Self { stream, ..self }
     }
 
-    /// Sets the number of slots in the ring, a power of two. The default is 8,192. When that many messages
-    /// wait for the slowest agent, or for the disk, publishers wait.
+    /// Sets the number of slots in the ring, a power of two. The default is 8,192. Publishers block when that
+    /// many messages are waiting for the slowest agent or for the disk.
     pub fn ring(self, slots: usize) -> Self {
         Self { ring: Some(slots), ..self }
     }
 
-    /// Sets how agents and publishers of an engine in memory wait. The default is
+    /// Sets the wait strategy for the agents and publishers of an in-memory engine. The default is
     /// [`PhasedBackoff`](disruptor_runtime::wait::PhasedBackoff).
     pub fn wait<W: Wait + Clone>(mut self, wait: W) -> Self {
         self.memory.push(Box::new(move |builder| {
@@ -99,8 +99,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
-    /// Pins the agents that have no [cores](AgentOptions::cores) of their own to these cores, in the order in
-    /// which the agents were added.
+    /// Pins agents to these cores, in the order in which the agents were added. Agents that have their own
+    /// [cores](AgentOptions::cores) are skipped.
     pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
         self.places.cores = Cores::List(cores.into_iter().collect());
         self
@@ -113,7 +113,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
-    /// Gives the agents that have no [priority](AgentOptions::priority) of their own this real-time priority.
+    /// Sets the real-time priority of all agents that have no [priority](AgentOptions::priority) of their
+    /// own.
     pub fn priority(mut self, priority: u8) -> Self {
         self.places.priority = Some(priority);
         self
@@ -189,7 +190,7 @@ impl<M: MessageType> EngineBuilder<M> {
                 let shared = Arc::new(Shared::new(name, &options.name, started, Some(consumer.stopper())));
                 let route = Route::new(Arc::clone(&options), (index, names.len()), Arc::clone(&taken));
                 let output = engine.output(&options, &shared);
-                // Until its thread has checked, assume that an agent has messages to replay.
+                // Assume that the agent has messages to replay, until its thread has checked.
                 shared.progress.set_starting(consumer.next_sequence() > 0);
                 let setup = durable::Setup {
                     options: Arc::clone(&options),
@@ -339,7 +340,7 @@ impl<M: MessageType> Engine<M> {
         self.agents.push(Arc::clone(&shared));
         let (placed, result) = channel();
         let run = move || {
-            // The engine waits for this.
+            // The engine is waiting for this result.
             let _ = placed.send(place.apply());
             shared.thread.begin();
             run();

@@ -136,7 +136,7 @@ mod tests {
         fs::read_to_string(&path).expect(&path)
     }
 
-    /// Returns the example with all keys switched on.
+    /// Returns the example configuration with all keys enabled.
     fn example() -> EngineConfig {
         let is_key = |line: &str| {
             line.strip_prefix("# ").is_some_and(|line| {
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn example_shows_the_defaults() {
         let mut example = example();
-        // These have no default, as the example says.
+        // These settings have no default, as the example states.
         for none in [example.cores.take().is_some(), example.priority.take().is_some()] {
             assert!(none);
         }

@@ -22,7 +22,7 @@ use crate::supervise::{AgentState, Failure, Plan, Supervisor, Taken, Task, catch
 /// The latency of one in this many messages is measured.
 const SAMPLE_INTERVAL: u64 = 64;
 
-/// What a durable agent or one of its workers runs with.
+/// Everything that a durable agent, or one of its workers, needs in order to run.
 pub(super) struct Setup<M: MessageType> {
     pub(super) options: Arc<AgentOptions<M>>,
     pub(super) route: Route<M>,
@@ -54,17 +54,17 @@ pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
 struct Durable<M: MessageType> {
     setup: Setup<M>,
     stream: Arc<StreamCore>,
-    /// `None` after a failure, which may have left its state half changed.
+    /// `None` after a failure, because the failure may have left the agent's state partly updated.
     agent: Option<Box<dyn Agent<M>>>,
     message: M,
-    /// Whether `message` is the one that was taken last.
+    /// Whether `message` holds the decoded form of the most recently taken event.
     is_decoded: bool,
-    /// What the last control message asks for.
+    /// The action that the last control message requested.
     plan: Option<Plan>,
-    /// The control message that pauses the agent, and a reader that looks for the end of the pause. The
-    /// position stays before that message, so that the pause survives a restart.
+    /// The control message that paused the agent, and a reader that scans ahead for the end of the pause. The
+    /// agent's position stays before the pause message, so that the pause survives a restart.
     pause: Option<(Sequence, Consumer)>,
-    /// The control message whose pause is over.
+    /// The sequence of the pause message whose pause has ended.
     resumed: Option<Sequence>,
 }
 
@@ -163,7 +163,8 @@ impl<M: MessageType> Task for Durable<M> {
             let hint = format!(" (`AgentOptions::give_up_on({sequence})` leaves it out of the state)");
             let failure = output.fail(if is_replay { reason + &hint } else { reason });
             if shared.outbox() > 0 {
-                // Nothing empties the outbox during the backoff, and the next attempt needs its room.
+                // Flush the outbox now. Nothing drains it during the backoff, and the next attempt needs the
+                // space.
                 output.sync(&self.stream)?;
             }
             return Err(failure);
@@ -174,7 +175,7 @@ impl<M: MessageType> Task for Durable<M> {
         Ok(Taken::Passed)
     }
 
-    /// Downstream agents shouldn't wait for more than one message, which may take long.
+    /// One message may take a long time, so downstream agents shouldn't have to wait for a batch of several.
     fn is_full(&self) -> bool {
         true
     }

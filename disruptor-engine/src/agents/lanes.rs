@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::room::wait_for_room;
 
-/// The number of urgent messages that may overtake a waiting normal one before it gets its turn.
+/// The number of urgent messages that may overtake a waiting normal message before that message is published.
 const URGENT_IN_A_ROW: u32 = 8;
 
 /// The delay between attempts. The first few attempts only yield.
@@ -24,12 +24,12 @@ pub(super) enum Lane {
 /// All orderings are Relaxed: the counters only decide who tries first, and guard no other data.
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
-    /// Set once an engine has an urgent publisher or stops. Until then, publishers need no lanes.
+    /// Set once the engine has an urgent publisher, or is stopping. Until then, publishers bypass the lanes.
     are_used: AtomicBool,
     /// Set when the engine stops. Agents may still publish.
     is_closed: AtomicBool,
     waiting: [AtomicU32; 2],
-    /// The number of urgent messages since the last normal one, while normal ones waited.
+    /// The number of consecutive urgent messages that were published while normal messages were waiting.
     in_a_row: AtomicU32,
 }
 
@@ -73,7 +73,8 @@ impl Lanes {
     /// The async version of `publish`.
     pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
         let done = wait_for_room(|| {
-            // A task counts only while it runs. One that is never polled again must not block the other lane.
+            // A task counts as waiting only while it is being polled. A task that is never polled again must
+            // not block the other lane.
             let _waits = self.are_used().then(|| Waits::begin(&self.waiting[lane as usize]));
             self.is_turn_of(lane).then(&mut attempt).flatten()
         });
@@ -103,7 +104,7 @@ impl Lanes {
     }
 }
 
-/// Counts a waiting publisher until it is dropped, even if the attempt panics.
+/// A guard that counts a publisher as waiting. Dropping it decrements the count, even if the attempt panics.
 struct Waits<'a>(&'a AtomicU32);
 
 impl<'a> Waits<'a> {

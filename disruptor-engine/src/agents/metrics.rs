@@ -13,9 +13,9 @@ pub struct Metrics {
     /// The number of published messages. A durable engine counts all messages committed since its stream was
     /// created.
     pub messages: Sequence,
-    /// The number of free slots in the ring of an engine in memory. Publishers wait when there are none.
+    /// The number of free slots in the ring of an in-memory engine. Publishers block when no slot is free.
     pub free_slots: Option<usize>,
-    /// Why a durable engine takes no messages at the moment.
+    /// Why a durable engine currently rejects messages.
     pub unavailable: Option<String>,
     /// The state of each agent.
     pub agents: Vec<Status>,

@@ -165,8 +165,9 @@ impl<M: MessageType> Engine<M> {
     /// Tells an agent, with all its workers, to pause, resume, drain or reload. The command is ordered with
     /// the other messages, so it takes effect after all messages that were published before it.
     ///
-    /// A durable agent stays paused when the process is started again. In memory, a paused agent keeps its
-    /// messages in the ring, so publishers wait once that is full; [`Control::Resume`] takes effect at once.
+    /// A durable agent stays paused across a restart of the process. In an in-memory engine, a paused agent's
+    /// messages stay in the ring, so publishers block once the ring is full. [`Control::Resume`] takes effect
+    /// immediately in an in-memory engine.
     ///
     /// # Errors
     /// Returns a [`ControlError`].
@@ -209,8 +210,8 @@ impl<M: MessageType> Engine<M> {
     /// are handling, and resume at the next start.
     ///
     /// # Errors
-    /// Returns a [`StopError`] with the agents that are still busy. You can call this again. If you drop
-    /// the engine instead, they can't write anything more.
+    /// Returns a [`StopError`] that lists the agents that are still busy. You can call `stop` again. If you
+    /// drop the engine instead, those agents can no longer write anything.
     pub fn stop(&mut self, limit: Duration) -> Result<(), StopError> {
         let deadline = Instant::now() + limit;
         self.lanes.close();
@@ -225,7 +226,7 @@ impl<M: MessageType> Engine<M> {
         }
         self.alerts = None;
         for thread in self.threads.drain(..) {
-            // A panic of an agent is caught, so the thread has ended normally.
+            // Panics in an agent are caught, so the thread has exited normally.
             let _ = thread.join();
         }
         Ok(())
@@ -253,7 +254,7 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
     }
 }
 
-/// Tells the agents to stop, but doesn't wait for them: one may be stuck.
+/// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
         let has_outlived_stop =

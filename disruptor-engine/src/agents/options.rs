@@ -45,8 +45,8 @@ impl<M: MessageType> fmt::Debug for AgentOptions<M> {
 impl<M: MessageType> AgentOptions<M> {
     /// Creates an agent. The engine calls `make` on the agent's thread, at the start and after each failure.
     ///
-    /// The name is also that of the agent's [consumer](crate::Stream::named), so it must not change. It has
-    /// ASCII letters, digits and `_`, and begins with a letter.
+    /// The name is also used for the agent's [consumer](crate::Stream::named), so it must not change. It
+    /// consists of ASCII letters, digits and `_`, and begins with a letter.
     pub fn new<A: Agent<M> + 'static>(
         name: impl Into<String>,
         make: impl Fn() -> A + Send + Sync + 'static,
@@ -70,7 +70,7 @@ impl<M: MessageType> AgentOptions<M> {
         }
     }
 
-    /// Creates an agent without state from a function.
+    /// Creates a stateless agent from a function.
     pub fn stateless(
         name: impl Into<String>,
         handle: impl Fn(&M, &mut Context<'_, M>) -> Result<(), BoxError> + Send + Sync + 'static,
@@ -88,38 +88,38 @@ impl<M: MessageType> AgentOptions<M> {
         Self { accepts: Some(Box::new(accepts)), ..self }
     }
 
-    /// Lets the agent handle a message only after this other agent has handled it. Call this again for more
-    /// agents. A message that the other agent gave up on isn't delivered.
+    /// Makes this agent handle each message only after the named agent has handled it. Call this again to
+    /// wait for more agents. Messages that the named agent dead-lettered aren't delivered to this agent.
     pub fn after(mut self, agent: impl Into<String>) -> Self {
         self.after.push(agent.into());
         self
     }
 
-    /// Creates this many agents, which take the messages round-robin.
+    /// Runs `count` instances of the agent, which take the messages round-robin.
     pub fn workers(self, count: usize) -> Self {
         Self { workers: Some(count), share: Share::InTurns, ..self }
     }
 
-    /// Creates this many agents. Messages with the same key go to the same agent. If the agents have state,
-    /// their number and the keys must not change.
+    /// Runs `count` instances of the agent. Messages with the same key go to the same instance. If the agent
+    /// has state, the number of instances and the keys must not change.
     pub fn workers_by_key(self, count: usize, key: impl Fn(&M) -> u64 + Send + Sync + 'static) -> Self {
         Self { workers: Some(count), share: Share::ByKey(Box::new(key)), ..self }
     }
 
-    /// Creates this many agents. The first one that is free takes the next message. Use this for agents
-    /// without state whose messages take unequal time.
+    /// Runs `count` instances of the agent. The first free instance takes the next message. Use this for a
+    /// stateless agent whose processing time varies between messages.
     pub fn workers_by_load(self, count: usize) -> Self {
         Self { workers: Some(count), share: Share::ByLoad, ..self }
     }
 
-    /// Sets how many of the agent's messages are buffered while the ring is full, and what happens beyond
-    /// that. The default is 1,024 messages and [`WhenFull::Fail`].
+    /// Sets how many of the agent's outgoing messages are buffered while the ring is full, and what happens
+    /// when that buffer is full too. The default is 1,024 messages and [`WhenFull::Fail`].
     pub fn outbox(self, messages: usize, when_full: WhenFull) -> Self {
         Self { outbox: (messages, when_full), ..self }
     }
 
-    /// Calls `hook` with each message that the agent gives up on, and with the reason. In an in-memory
-    /// engine, this is the only way to get these messages.
+    /// Calls `hook` with each message that the agent dead-letters, and with the reason. In an in-memory
+    /// engine, the hook is the only way to get these messages.
     pub fn on_dead_letter(self, hook: impl Fn(&M, &str) + Send + Sync + 'static) -> Self {
         Self { on_dead_letter: Some(Box::new(hook)), ..self }
     }
@@ -132,13 +132,14 @@ impl<M: MessageType> AgentOptions<M> {
         self
     }
 
-    /// Pins the agent's thread to a core, or each of its workers to one of several. The engine fails to start
-    /// if it can't.
+    /// Pins the agent's thread to a core. If the agent has workers, each worker is pinned to one of the
+    /// cores. The engine fails to start if pinning fails.
     pub fn cores(self, cores: impl IntoIterator<Item = usize>) -> Self {
         Self { cores: cores.into_iter().collect(), ..self }
     }
 
-    /// Gives the agent's threads a real-time priority, from 1 to 99. The engine fails to start if it can't.
+    /// Gives the agent's threads a real-time priority, from 1 to 99. The engine fails to start if it can't
+    /// set the priority.
     pub fn priority(self, priority: u8) -> Self {
         Self { priority: Some(priority), ..self }
     }

@@ -1,8 +1,9 @@
 //! What an agent publishes while it handles a message.
 //!
-//! Each output is published once, however often its cause is handled. In a stream, all outputs for causes
-//! before the stored position are committed, so a replay publishes nothing. For later causes, the outputs
-//! already in the log are found by their ids, `agent/NAME/CAUSE/INDEX`.
+//! Each output is published once, even if the message that caused it is handled several times. In a stream,
+//! the outputs of all messages before the stored position are committed, so a replay publishes nothing.
+//! Outputs of later messages may already be in the log. They are recognized by their ids,
+//! `agent/NAME/CAUSE/INDEX`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -19,7 +20,7 @@ use crate::error::{CommitError, PublishError};
 use crate::stream::{Receipt, StreamCore};
 use crate::supervise::Failure;
 
-/// The time between two attempts to publish what is in a durable agent's outbox.
+/// The time between attempts to flush a durable agent's outbox.
 pub(super) const OUTBOX_POLL: Duration = Duration::from_millis(1);
 
 /// How often an agent that waits for a commit checks whether it should stop.
@@ -46,10 +47,10 @@ pub(super) struct Origin<'a> {
     /// The agent, or the group of workers.
     pub(super) agent: &'a str,
     pub(super) cause: Sequence,
-    /// The number of messages that the agent published before for the same cause.
+    /// The number of messages that the agent has already published for the same cause.
     pub(super) index: usize,
     pub(super) root: Root<'a>,
-    /// When the message is published, if not now.
+    /// When to publish the message, or `None` to publish it now.
     pub(super) due: Option<SystemTime>,
 }
 
@@ -57,7 +58,7 @@ pub(super) struct Origin<'a> {
 #[derive(Clone, Debug)]
 pub(super) enum Root<'a> {
     Sequence(Sequence),
-    /// The correlation id that it came with.
+    /// The correlation id with which the root message was published.
     Text(Cow<'a, str>),
 }
 
@@ -85,21 +86,22 @@ pub(super) struct Output<M: MessageType> {
     room: usize,
     when_full: WhenFull,
     shared: Arc<Shared>,
-    /// The message for which the agent published last.
+    /// The message that caused the agent's most recent output.
     cause: Sequence,
-    /// The number of messages that it has published for `cause` in this attempt.
+    /// The number of messages that the agent has published for `cause` in this attempt.
     index: usize,
     /// A message that failed, and the number of messages that were published for it.
     failed: (Sequence, usize),
-    /// Whether the present message is part of a replay.
+    /// Whether the current message is part of a replay.
     is_replay: bool,
-    /// The cause and index of the outputs that the log had for unhandled messages, once it has been read.
+    /// The cause and index of each output that is already in the log although its cause isn't handled yet.
+    /// `None` until the log has been read.
     in_log: Option<BTreeSet<(Sequence, usize)>>,
-    /// The last message that may not be committed yet.
+    /// The receipt of the last output, which may not be committed yet.
     last_receipt: Option<Receipt>,
     /// Whether the journal has lost outputs since the position was stored.
     has_lost: bool,
-    /// Set if publishing failed through no fault of the message.
+    /// Set if publishing failed for a reason that has nothing to do with the message.
     is_excused: bool,
 }
 
@@ -143,8 +145,8 @@ impl<M: MessageType> Output<M> {
         (self.is_replay, self.is_excused) = (is_replay, false);
     }
 
-    /// Remembers what was published for a failed message that will be retried. Returns a failure that says
-    /// whether the message is at fault.
+    /// Records what was published for a failed message that will be retried. The returned failure says
+    /// whether the message caused the error.
     pub(super) fn fail(&mut self, reason: String) -> Failure {
         if self.cause >= 0 {
             let (failed, published) = self.failed;
@@ -165,7 +167,7 @@ impl<M: MessageType> Output<M> {
         if std::mem::take(&mut self.is_excused) { Failure::Wait(reason) } else { Failure::Attempt(reason) }
     }
 
-    /// Publishes a message that follows from `cause`, now or when it is due.
+    /// Publishes a message caused by `cause`, either now or at its due time.
     pub(super) fn publish(
         &mut self,
         cause: Sequence,
@@ -219,7 +221,7 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// Publishes what is in the outbox. Returns whether it is empty now.
+    /// Publishes the messages in the outbox. Returns whether the outbox is now empty.
     #[inline]
     pub(super) fn flush(&mut self) -> Result<bool, PublishError> {
         if self.outbox.is_empty() { Ok(true) } else { self.flush_outbox() }
@@ -242,7 +244,8 @@ impl<M: MessageType> Output<M> {
         Ok(true)
     }
 
-    /// Keeps the receipt of the last message, which stands for all earlier ones of the same journal.
+    /// Keeps the receipt of the last message. That receipt also covers all earlier messages, unless the
+    /// journal was reopened in between.
     fn remember(&mut self, receipt: Receipt) {
         if let Some(before) = self.last_receipt.take_if(|before| before.is_of_other_journal(&receipt)) {
             self.has_lost |= before.wait().is_err();
@@ -271,16 +274,18 @@ impl<M: MessageType> Output<M> {
                     };
                 }
             }
-            // A stop doesn't wait for a disk that can't be written.
+            // When stopping, don't wait for a disk that can't be written.
             if self.shared.stops() && stream.is_unavailable() {
                 return Err(Failure::Wait(CommitError::Timeout.to_string()));
             }
         }
     }
 
-    /// Finds the outputs already in the log for the messages from `position` on, unless they are known.
+    /// Scans the log for existing outputs of the messages from `position` on. Does nothing if these outputs
+    /// are already known.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
-        // Without an outbox or a receipt, `sync` has reported the loss, and the position has gone back.
+        // If the outbox is empty and no receipt is pending, `sync` has already reported the loss, and the
+        // position was rewound.
         if self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none() {
             (self.has_lost, self.in_log, self.cause, self.failed) = (false, None, -1, (-1, 0));
         }
@@ -294,7 +299,7 @@ impl<M: MessageType> Output<M> {
         Ok(())
     }
 
-    /// An output comes after its cause, so the log before `position` has none that matter.
+    /// An output always follows its cause, so the log before `position` contains no relevant outputs.
     fn read_log(
         &self,
         stream: &StreamCore,
@@ -307,7 +312,8 @@ impl<M: MessageType> Output<M> {
         };
         let (mut events, mut found) =
             (journal.follow(position.max(journal.first_sequence()?))?, BTreeSet::new());
-        // Publishers may be faster than this loop, and what they add now isn't from an earlier run.
+        // Fix the end now, because publishers may be faster than this loop. Messages that they add from here
+        // on don't come from an earlier run.
         let end = stream.next_sequence();
         while events.next_sequence() < end
             && let Some(stored) = events.next_event()?
@@ -326,8 +332,8 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// A stream will accept messages again later. In memory, the agent itself may be what keeps the ring
-    /// full.
+    /// The message isn't to blame for these errors. An unavailable stream will accept messages again later,
+    /// and in memory, the agent itself may be keeping the ring full.
     fn excuse(&mut self, error: PublishError) -> PublishError {
         self.is_excused |= match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,

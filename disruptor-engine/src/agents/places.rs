@@ -19,7 +19,7 @@ pub(super) enum Cores {
     List(Vec<usize>),
 }
 
-/// What all agents have in common.
+/// The affinity and priority settings that apply to all agents.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Places {
     pub(super) cores: Cores,

@@ -22,9 +22,9 @@ impl<M: MessageType> Engine<M> {
     pub fn profile(&self, time: Duration, file: impl AsRef<Path>) -> Result<(), Error> {
         let file = file.as_ref();
         let failed = |error: pprof::Error| Error::Profile { reason: error.to_string() };
-        // Created first, so that a wrong path is reported at once.
+        // Create the file first, so that a wrong path is reported immediately.
         let svg = File::create(file).map_err(Error::io("create", file))?;
-        // A signal inside these libraries can't be unwound safely.
+        // The stack can't be unwound safely if the signal arrives inside these libraries.
         let libraries = ["libc", "libgcc", "pthread", "vdso"];
         let profiler = pprof::ProfilerGuardBuilder::default().frequency(RATE).blocklist(&libraries);
         let profiler = profiler.build().map_err(failed)?;

@@ -44,8 +44,8 @@ impl<M: MessageType> TypedPublisher<M> {
         Self { target, lanes, lane: Lane::Normal, result: None }
     }
 
-    /// Gives this publisher's messages the next free slots while the ring is full and other publishers wait.
-    /// Every ninth slot goes to the others, so that a flood of urgent messages can't starve them.
+    /// Gives this publisher priority for free slots while the ring is full and other publishers are waiting.
+    /// Every ninth slot goes to the other publishers, so that a flood of urgent messages can't starve them.
     ///
     /// Urgent messages don't overtake messages that are already in the ring, so they are fastest with a small
     /// [ring](super::EngineBuilder::ring).
@@ -91,9 +91,9 @@ impl<M: MessageType> TypedPublisher<M> {
     }
 
     /// Publishes a message from an async task, on any executor. While the ring is full, the task sleeps, and
-    /// blocked threads take precedence. Await the receipt, too, to know that the message is committed.
+    /// blocked threads get free slots first. To wait until the message is committed, also await the receipt.
     ///
-    /// A future that is dropped before it is ready has published nothing.
+    /// If the future is dropped before it completes, nothing is published.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
@@ -130,14 +130,14 @@ impl<M: MessageType> TypedPublisher<M> {
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
 
-    /// Publishes several messages, which is faster than one by one. Up to 1,024 messages get consecutive
-    /// sequences, if the ring is that large. Returns the receipt of the last one, or `None` if there are no
-    /// messages.
+    /// Publishes several messages, which is faster than publishing them one by one. Up to 1,024 messages get
+    /// consecutive sequences, if the ring is that large. Returns the receipt of the last message, or `None`
+    /// if there are no messages.
     ///
-    /// The iterator must not publish to the same engine: if the ring is full, it would wait for itself.
+    /// The iterator must not publish to the same engine, because that would deadlock if the ring is full.
     ///
     /// # Errors
-    /// Returns a [`PublishError`]. Messages before the error may be published.
+    /// Returns a [`PublishError`]. Messages before the error may already have been published.
     pub fn publish_batch(
         &mut self,
         messages: impl IntoIterator<Item = M>,
@@ -150,7 +150,8 @@ impl<M: MessageType> TypedPublisher<M> {
         }
     }
 
-    /// Publishes for an agent, which doesn't wait and has no lane. Takes the message only if it is published.
+    /// Publishes on behalf of an agent. Agents never block and don't use lanes. Consumes the message only if
+    /// it is published.
     pub(super) fn publish_for(
         &mut self,
         message: &mut Option<M>,
@@ -215,7 +216,7 @@ impl<M: MessageType> Target<M> {
         })
     }
 
-    /// Takes the message only if it is published.
+    /// Consumes the message only if it is published.
     fn try_publish(
         &mut self,
         message: &mut Option<M>,

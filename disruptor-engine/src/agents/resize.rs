@@ -31,7 +31,8 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
         );
         return Err(Error::Agent { agent: agent.to_owned(), problem });
     }
-    // Old workers move first and are removed last, so that an interrupted change is noticed again.
+    // The old workers' positions are moved first, and the old workers are removed last. If the change is
+    // interrupted, the next start then detects it again.
     for name in names {
         stream.named(name, Start::At(first))?.seek(Start::At(first))?;
     }

@@ -26,10 +26,11 @@ impl<M> Share<M> {
 /// The messages of one agent or worker.
 pub(super) struct Route<M: MessageType> {
     options: Arc<AgentOptions<M>>,
-    /// The number of this worker, and how many there are.
+    /// The index of this worker, and the total number of workers.
     index: u64,
     count: u64,
-    /// For [`Share::ByLoad`], what this worker has taken and may get again after a failure, in order.
+    /// For [`Share::ByLoad`]: the sequences that this worker has claimed, in order. They may be redelivered
+    /// after a failure.
     own: Vec<Sequence>,
     taken: Arc<Taken>,
 }
@@ -45,8 +46,8 @@ impl Taken {
 
     /// Takes a message, unless another worker has taken it.
     fn take(&self, sequence: Sequence) -> bool {
-        // Relaxed: the message itself comes through the ring or the stream. Every worker sees all messages in
-        // order, so the worker that raises the number has the message.
+        // Relaxed: the message itself is passed through the ring or the stream. Every worker sees all
+        // messages in order, so the worker that advances the counter owns the message.
         self.0.load(Ordering::Relaxed) <= sequence
             && self.0.fetch_max(sequence + 1, Ordering::Relaxed) <= sequence
     }
@@ -75,7 +76,7 @@ impl<M: MessageType> Route<M> {
         self.count == 1 && self.options.accepts.is_none()
     }
 
-    /// Whether a message is for this worker. With [`Share::ByLoad`], this also takes it.
+    /// Whether a message is for this worker. With [`Share::ByLoad`], this call also claims the message.
     #[inline]
     pub(super) fn takes(&mut self, sequence: Sequence, message: &M) -> bool {
         if let Some(accepts) = &self.options.accepts
@@ -107,8 +108,8 @@ impl<M: MessageType> Route<M> {
     }
 }
 
-/// Spreads keys that differ only in a few bits. Saved states depend on it, so it never changes. (The last
-/// steps of SplitMix64.)
+/// Hashes a key, so that keys that differ in only a few bits are spread evenly. Saved states depend on this
+/// function, so it must never change. It consists of the last steps of SplitMix64.
 fn spread(key: u64) -> u64 {
     let key = (key ^ (key >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let key = (key ^ (key >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

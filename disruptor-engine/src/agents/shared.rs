@@ -42,26 +42,26 @@ impl Lags {
 pub(super) struct Shared {
     /// The name of the worker. An agent without workers counts as its own worker.
     pub(super) name: String,
-    /// The name of the agent that it belongs to.
+    /// The name of the agent that the worker belongs to.
     pub(super) agent: String,
     pub(super) progress: Arc<Progress>,
     pub(super) thread: ThreadFiles,
     stops: AtomicBool,
     /// Stops the supervisor of a durable agent.
     stopper: Option<Stopper>,
-    /// In memory, a pause before this sequence is over.
+    /// For in-memory engines: every pause before this sequence has ended.
     resumed: AtomicI64,
     dropped: AtomicU64,
     outbox: AtomicUsize,
-    /// In memory, the last messages that the agent gave up on.
+    /// For in-memory engines: the agent's most recent dead letters.
     last_dead: Mutex<BTreeSet<Sequence>>,
-    /// The message at the last check, and when it was first seen.
+    /// The message that the agent was handling at the last check, and when a check first saw that message.
     last_look: Mutex<(Sequence, Instant)>,
     /// An older snapshot of the latencies, and when it was taken.
     earlier: Mutex<(LatencyHistogram, Instant)>,
 }
 
-// All orderings here are Relaxed: each value is read alone.
+// All orderings here are Relaxed, because each value is read independently of the others.
 impl Shared {
     pub(super) fn new(name: &str, agent: &str, started: Instant, stopper: Option<Stopper>) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl Shared {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Tells the agent to stop. In memory, this doesn't wake one that waits for a message.
+    /// Tells the agent to stop. This doesn't wake an in-memory agent that is waiting for a message.
     pub(super) fn stop(&self) {
         self.stops.store(true, Ordering::Relaxed);
         self.stopper.iter().for_each(Stopper::stop);
@@ -114,7 +114,8 @@ impl Shared {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// In memory, withholds this message from downstream agents. They are at most `ring` messages behind.
+    /// Withholds this message from downstream agents in an in-memory engine. Those agents are at most `ring`
+    /// messages behind.
     pub(super) fn give_up(&self, message: Sequence, ring: usize) {
         let mut last_dead = lock(&self.last_dead);
         *last_dead = last_dead.split_off(&(message - ring as Sequence));
@@ -123,27 +124,29 @@ impl Shared {
         self.progress.count_dead();
     }
 
-    /// Whether the agent gave up on this message, in memory. Call this only once the agent has passed it: the
-    /// ring's progress then makes the count visible.
+    /// Whether an in-memory agent dead-lettered this message. Call this only after the agent has moved past
+    /// the message, because the ring's progress is what makes the count visible.
     #[inline]
     pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
         self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)
     }
 
-    /// In memory, waits from a pause until [`resume`](Self::resume) ends it, or until the agent should stop.
+    /// Blocks a paused in-memory agent until [`resume`](Self::resume) ends the pause, or until the agent is
+    /// told to stop.
     pub(super) fn wait_for_resume(&self, pause: Sequence) {
         self.progress.set_state(AgentState::Paused);
         self.progress.wait(Duration::MAX, |_| self.resumed.load(Ordering::Relaxed) > pause || self.stops());
         self.progress.set_state(AgentState::Running);
     }
 
-    /// In memory, ends all pauses before this sequence, including those that the agent hasn't reached yet.
+    /// Ends all of an in-memory agent's pauses before this sequence, including pauses that the agent hasn't
+    /// reached yet.
     pub(super) fn resume(&self, before: Sequence) {
         self.resumed.store(before, Ordering::Relaxed);
         self.progress.wake();
     }
 
-    /// Waits until the agent has ended. Returns false if the deadline comes first.
+    /// Waits until the agent has stopped. Returns false if the deadline passes first.
     pub(super) fn wait_for_end(&self, deadline: Instant) -> bool {
         let limit = deadline.saturating_duration_since(Instant::now());
         self.progress.wait(limit, |state| state == AgentState::Stopped)
@@ -160,8 +163,9 @@ impl Shared {
         }
     }
 
-    /// Estimates how long the current message has taken: the time since a check first saw it, or since the
-    /// last check if it is new. Reading the clock for each message would cost more than handling it.
+    /// Estimates how long the agent has been handling the current message. The estimate is the time since a
+    /// check first saw the message, or the time since the last check if the message is new. Reading the clock
+    /// for each message would cost more than handling the message.
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
         let (before, at) = *last_look;

@@ -29,7 +29,7 @@ impl Document {
     /// Reads and parses a file.
     ///
     /// # Errors
-    /// As for [`parse`](Self::parse), and if the file can't be read or is larger than 16 MiB.
+    /// Fails like [`parse`](Self::parse), and also if the file can't be read or is larger than 16 MiB.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let name = path.display().to_string();
@@ -44,8 +44,8 @@ impl Document {
         Self::parse(&name, &bytes)
     }
 
-    /// Parses a document. The extension of `name` determines the format; without one, it is detected from the
-    /// content. `name` appears in errors and may be empty.
+    /// Parses a document. The extension of `name` determines the format. If there is no extension, the format
+    /// is detected from the content. `name` appears in errors and may be empty.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] with the location of every syntax error that the parser can report.
@@ -67,8 +67,8 @@ impl Document {
         Ok(Self { name: name.to_owned(), format, text, root, absent: &[] })
     }
 
-    /// Lists keys that users may expect from other software, each with the reason why it doesn't exist here.
-    /// An error about such a key shows the reason as its hint.
+    /// Lists unsupported keys that users may know from other software, each with the reason why it is
+    /// unsupported. An error about such a key shows the reason as its hint.
     #[must_use]
     pub fn absent(self, keys: &'static [(&'static str, &'static str)]) -> Self {
         Self { absent: keys, ..self }
@@ -335,7 +335,7 @@ help: write `url`";
                 assert!(Document::parse(name, text.as_bytes()).is_err(), "{name}: {}", &text[..9]);
             }
         }
-        // Some parsers accept this depth, and deserializing it must not overflow the stack.
+        // Some parsers accept these nesting depths, and deserializing the result must not overflow the stack.
         for depth in [20, 30, 60, 500] {
             let text = format!("{{\"name\": {}{}}}", "[".repeat(depth), "]".repeat(depth));
             for name in ["a.yaml", "a.json"] {

@@ -193,7 +193,7 @@ fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
         let location = error.location().unwrap_or(Location::UNKNOWN);
         let at = offset(text, location.line() as usize, location.column() as usize);
         let message = error.to_string();
-        // The problem already has the location.
+        // Strip the location from the message, because the problem already carries it.
         let message = message.split(" at line ").next().unwrap_or_default();
         let mut problem = syntax(text, at, message);
         let line = text.lines().nth(location.line().saturating_sub(1) as usize).unwrap_or_default();

@@ -100,7 +100,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Returns the problems of [`Document::parse`](super::Document::parse) with their code.
+    /// Returns the problems that [`Document::parse`](super::Document::parse) found, with their error code.
     #[must_use]
     pub fn into_syntax_problems(self) -> Vec<api::Problem> {
         self.problems.into_iter().map(|problem| api::Problem::from(problem).code(api::Code::Syntax)).collect()

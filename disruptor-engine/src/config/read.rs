@@ -177,7 +177,8 @@ impl Error for Fault {
     }
 
     fn duplicate_field(field: &'static str) -> Self {
-        // The parsers reject a key that is repeated literally, so this is a key next to its alias.
+        // The parsers already reject literal duplicates of a key, so here the document has both a key and its
+        // alias.
         let (text, help) = match renamed::new_name(field) {
             Some(new) => {
                 (format!("both `{new}` and its old name `{field}` are set"), format!("remove `{field}`"))

@@ -78,9 +78,9 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
     (dense, places)
 }
 
-/// Returns a hint if the character that a parser rejected looks like a valid one.
+/// Returns a hint if the character that a parser rejected resembles a valid character.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
-    // Parsers may report the character before or after.
+    // A parser may report the position of the previous or the next character.
     let near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
     near.filter_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {

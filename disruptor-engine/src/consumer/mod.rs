@@ -43,8 +43,8 @@ pub enum Start {
 /// Reads the events of a stream in order. It reads recent events from memory, and older ones from the
 /// journal's files.
 ///
-/// A [named](crate::Stream::named) consumer has handled an event when it asks for the next one or calls
-/// [`done`](Self::done).
+/// For a [named](crate::Stream::named) consumer, an event counts as handled once the consumer asks for the
+/// next event or calls [`done`](Self::done).
 ///
 /// ```
 /// use disruptor_engine::{Start, Stream};
@@ -71,22 +71,24 @@ pub struct Consumer {
     pub(crate) core: Arc<StreamCore>,
     /// The sequence of the next event.
     pub(crate) next: Sequence,
-    /// Where the consumer starts, until its first read.
+    /// Where the consumer starts. Cleared by its first read.
     start: Option<Start>,
     pub(crate) batch: Arc<Batch>,
-    /// The journal's files, while the next event is no longer in memory.
+    /// Reads the journal's files. Set while the next event is no longer in memory.
     follow: Option<Follow>,
     is_live: bool,
-    /// Whether the consumer may take each event of a batch without checking positions: it has none of its
-    /// own, waits for no other consumer, and all events of a batch are committed.
+    /// Whether the consumer may read a whole batch without checking positions. This requires that the
+    /// consumer has no position of its own, that it has no upstream consumer, and that all events of a batch
+    /// are committed.
     takes_batches: bool,
     pub(crate) named: Option<Arc<Named>>,
-    /// A named consumer that must have handled an event before this one gets it.
+    /// A named consumer that must handle each event before this consumer receives it.
     after: Option<Arc<Named>>,
     stored: Instant,
-    /// Whether only [`done`](Self::done) moves the position, and only [`store`](Self::store) stores it.
+    /// Whether confirmation is manual. If so, only [`done`](Self::done) moves the position, and only
+    /// [`store`](Self::store) stores it.
     is_by_hand: bool,
-    /// Whether it reads events as soon as they are on the disk, to replicate them.
+    /// Whether the consumer reads events as soon as they are on disk, in order to replicate them.
     pub(crate) reads_uncommitted: bool,
     /// Set by a [`Stopper`].
     stops: Arc<AtomicBool>,
@@ -99,8 +101,9 @@ impl Stream {
         Consumer::new(Arc::clone(self.core()), start)
     }
 
-    /// Creates a consumer that gets each event after the named consumer `stage` has handled it. It skips the
-    /// events that `stage` rejected, gave up on or never received. Nothing waits for this consumer.
+    /// Creates a consumer that receives each event after the named consumer `stage` has handled it. It skips
+    /// the events that `stage` rejected, dead-lettered or never received. The new consumer applies no
+    /// backpressure.
     ///
     /// # Errors
     /// Returns [`Error::Unknown`] if the stream has no consumer with this name.
@@ -108,8 +111,8 @@ impl Stream {
         Consumer::after(Arc::clone(self.core()), stage, start)
     }
 
-    /// Creates a consumer with a name. It starts at `start` the first time, and later continues where it
-    /// stopped, even in another process. It gets each event at least once.
+    /// Creates a named consumer. It starts at `start` the first time, and later resumes where it stopped,
+    /// even in another process. It receives each event at least once.
     ///
     /// # Errors
     /// Returns [`Error::Taken`] if another consumer with this name is reading, [`Error::Name`] if the name
@@ -151,7 +154,7 @@ impl Consumer {
                 Counts { expired: consumer.next.max(0).unsigned_abs(), ..Counts::default() },
             );
         }
-        // Retention keeps what this consumer still has to read, from now on.
+        // From now on, retention keeps the events that this consumer still has to read.
         named.store()?;
         consumer.core.update_retention();
         Ok(consumer)
@@ -164,9 +167,9 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Switches to manual confirmation, for handling events in batches: only [`done`](Self::done) marks
+    /// Switches to manual confirmation, for handling events in batches. Only [`done`](Self::done) then marks
     /// events as handled, and only [`store`](Self::store) stores the position. By default, asking for the
-    /// next event does both. Events on which this consumer has given up aren't redelivered.
+    /// next event does both. Events that this consumer has dead-lettered aren't redelivered.
     pub fn confirm_by_hand(&mut self) {
         self.is_by_hand = true;
     }
@@ -227,8 +230,8 @@ impl Consumer {
         }
     }
 
-    /// Waits in an async task until [`try_next`](Self::try_next) has something to read, which may be an event
-    /// that is withheld from this consumer. Returns false if no more events will arrive.
+    /// Waits in an async task until [`try_next`](Self::try_next) has an event to read. That event may turn
+    /// out to be withheld from this consumer. Returns false if no more events will arrive.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -242,7 +245,7 @@ impl Consumer {
         Ok(self.core.signal.wait_async(|| self.is_available(self.next)).await)
     }
 
-    /// Returns the next event for this consumer. `wait` returns whether there is one.
+    /// Returns the next event for this consumer. `wait` returns whether an event is available.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
         let is_here = self.takes_batches && self.batch.get(self.next).is_some_and(|it| !Event::is_timer(it));
@@ -304,7 +307,8 @@ impl Consumer {
         if self.is_by_hand { Ok(()) } else { self.done() }
     }
 
-    /// Marks all events that this consumer got as handled. Asking for the next event does the same.
+    /// Marks all events that this consumer has received as handled. Asking for the next event has the same
+    /// effect.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the position can't be stored.
@@ -314,7 +318,8 @@ impl Consumer {
             named.move_to(self.next);
             self.core.has_moved(named, self.next);
         }
-        // Reading the clock takes longer than handling a small event, so this does it only for every 64th.
+        // Reading the clock takes longer than handling a small event, so the clock is read only for every
+        // 64th event.
         if self.next % 64 == 0
             && !self.is_by_hand
             && self.stored.elapsed() >= self.core.options.position_interval
@@ -324,8 +329,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Stores the position now. The consumer also does this regularly, as
-    /// [`position_interval`](crate::Options::position_interval) says, and when it is dropped.
+    /// Stores the position now. The consumer also stores it once per
+    /// [`position_interval`](crate::Options::position_interval), and when it is dropped.
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the position can't be stored.
@@ -343,8 +348,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Rejects the last event. Consumers that come after this one in the [order](crate::Options::order) don't
-    /// get it. The publisher can ask for the [outcome](crate::Receipt::outcome).
+    /// Rejects the last event. Consumers downstream in the [order](crate::Options::order) don't receive it.
+    /// The publisher can query the [outcome](crate::Receipt::outcome).
     ///
     /// # Errors
     /// Returns [`Error::Io`] if the outcome can't be stored.
@@ -383,8 +388,8 @@ impl Consumer {
         self.named.as_ref().expect(NEEDS_NAME).save_snapshot(self.next, state)
     }
 
-    /// Loads the state that was saved last, and continues with the first event that isn't part of it. Returns
-    /// `None` if no state was saved.
+    /// Loads the most recently saved state, and resumes at the first event that the state doesn't include.
+    /// Returns `None` if no state was saved.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] or [`Error::Io`] if the state can't be read.
@@ -398,7 +403,7 @@ impl Consumer {
         Ok(Some(state))
     }
 
-    /// Returns the sequence below which this consumer may read: events there are committed, and upstream
+    /// Returns the sequence below which this consumer may read. Events below it are committed, and upstream
     /// consumers have handled them.
     pub(crate) fn limit(&self) -> Sequence {
         let committed = self.readable();
@@ -458,8 +463,8 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // Once this stream is closed, another handle may change the files. Real damage is reported when they
-        // are reopened.
+        // Once this stream is closed, another handle may change the files. Real corruption is reported when
+        // the files are reopened.
         if !self.core.signal.has_ended() {
             read?;
         }

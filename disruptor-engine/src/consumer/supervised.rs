@@ -11,18 +11,18 @@ use crate::registry::{Named, Outcome};
 /// What is already known about an event that was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// It should be handled.
+    /// The event should be handled.
     Event,
-    /// It is a timer, or an upstream consumer has withheld it.
+    /// The event is a timer, or an upstream consumer has withheld it.
     Withheld,
-    /// This consumer has rejected it before.
+    /// This consumer has already rejected the event.
     Rejected,
-    /// This consumer has given up on it before.
+    /// This consumer has already dead-lettered the event.
     Dead,
 }
 
 impl Consumer {
-    /// Reads the next event if it is there, without skipping any and without moving the position.
+    /// Reads the next event if one is available. This skips no events, and doesn't move the position.
     #[inline]
     pub(crate) fn read_next(&mut self, named: &Named) -> Result<Option<Found>, ConsumeError> {
         let sequence = self.next;
@@ -52,7 +52,8 @@ impl Consumer {
     /// Whether the stream is closed and this consumer has read all of it.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        // Check the end before the limit, or the limit could miss the last events.
+        // Check for the end of the stream before reading the limit. Otherwise the limit could miss the last
+        // events.
         self.core.signal.has_ended() && self.limit() <= self.next
     }
 }

@@ -1,4 +1,4 @@
-//! Engines in memory: a ring of messages, and a poller for each agent.
+//! In-memory engines: a ring of messages, and a poller for each agent.
 
 mod notes;
 mod publisher;
@@ -21,13 +21,13 @@ use crate::lock::lock;
 use crate::supervise::AgentState;
 use crate::{Error, PublishError, Receipt};
 
-/// The ring of an engine in memory.
+/// The ring of an in-memory engine.
 pub(super) struct Ring<M: MessageType> {
-    /// Each publisher is a clone.
+    /// Each publisher gets a clone of this producer.
     producer: Mutex<DynamicProducer<M, Many>>,
     pub(super) monitor: Monitor,
     pub(super) notes: Arc<Notes>,
-    /// Closes the ring when it is dropped. It has no threads of its own, so that doesn't wait.
+    /// Dropping this closes the ring. The ring has no threads of its own, so the drop doesn't block.
     _running: Running<Handlers>,
 }
 
@@ -36,7 +36,7 @@ pub(super) type Configure<M> = Box<dyn Fn(&mut Builder<M, Many>)>;
 
 type Opened<M> = (Ring<M>, Pollers<M, Many>);
 
-/// Creates the ring, with a poller for each worker. `order` has all workers.
+/// Creates the ring, with a poller for each worker. `order` must name all workers.
 pub(super) fn open<M: MessageType>(
     slots: usize,
     configure: &[Configure<M>],

@@ -16,17 +16,17 @@ use crate::lock::lock;
 #[derive(Debug)]
 pub(crate) struct Notes {
     pub(crate) started: Instant,
-    /// The messages whose latency is measured, and their times in nanoseconds after `started`, in order.
-    /// Those that have left the ring are removed.
+    /// The messages sampled for latency, in sequence order, each with its publish time in nanoseconds after
+    /// `started`. Messages that have left the ring are removed.
     samples: Mutex<VecDeque<(Sequence, u64)>>,
     last_sample: AtomicI64,
-    /// The control messages. Their slots have no message.
+    /// The control messages. Their slots in the ring hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
-    /// For each slot, the sequence of its last message that was caused by another, and the sequence of that
-    /// message's root.
+    /// Two sequences for each slot: the slot's most recent message that was caused by another message, and
+    /// the root of that message.
     roots: Box<[(AtomicI64, AtomicI64)]>,
-    /// The number of messages that were caused by another.
+    /// The number of messages that were caused by another message.
     followers: AtomicU64,
 }
 
@@ -68,7 +68,7 @@ impl Notes {
         self.followers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the first message from this one on that has a note for agents.
+    /// Returns the first sequence, starting at `sequence`, that has a note for agents.
     #[inline]
     pub(crate) fn next(&self, sequence: Sequence) -> Sequence {
         let mut next = Sequence::MAX;

@@ -1,4 +1,4 @@
-//! Publishing to an engine in memory.
+//! Publishing to an in-memory engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const LONGEST_INTERVAL: u32 = 1 << 14;
 /// Larger batches are published in parts of this size.
 const LARGEST_BATCH: usize = 1_024;
 
-/// Publishes to the ring of an engine in memory.
+/// Publishes to the ring of an in-memory engine.
 pub(crate) struct MemoryPublisher<M: MessageType> {
     producer: DynamicProducer<M, Many>,
     notes: Arc<Notes>,
@@ -102,7 +102,8 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok((!sequences.is_empty()).then(|| Receipt::in_memory(sequences.end - 1)))
     }
 
-    /// Takes the message only if it is published. `root` is given for a message that follows from another.
+    /// Consumes the message only if it is published. `root` is set if the message was caused by another
+    /// message.
     pub(crate) fn try_publish(
         &mut self,
         message: &mut Option<M>,
@@ -133,7 +134,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
-    /// Returns the present time, and decides when the next sample comes.
+    /// Returns the current time, and schedules the next sample.
     fn begin_sample(&mut self) -> Duration {
         let now = self.notes.started.elapsed();
         let is_dense = now.saturating_sub(self.last_sample) < SAMPLE_PAUSE;

@@ -26,7 +26,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// How often the ring is polled while messages wait in the outbox.
 const OUTBOX_PAUSE: Duration = Duration::from_micros(50);
 
-/// What the supervisor of one agent works with.
+/// Everything that the supervisor of one agent needs.
 pub(crate) struct Place<M: MessageType> {
     pub(crate) options: Arc<AgentOptions<M>>,
     pub(crate) route: Route<M>,
@@ -46,7 +46,7 @@ pub(crate) struct Place<M: MessageType> {
 /// Why an agent leaves its loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The ring has ended, or the agent should stop.
+    /// The ring is closed, or the agent was told to stop.
     Stop,
     Reload,
 }
@@ -78,12 +78,13 @@ pub(crate) fn run<M: MessageType>(mut place: Place<M>, mut poller: AgentPoller<M
         }
         progress.restart();
     }
-    // Downstream agents no longer wait for this one, and receive the messages that it hasn't handled.
+    // Once the poller is dropped, downstream agents stop waiting for this agent. They then receive the
+    // messages that it hasn't handled.
     drop(poller);
     progress.set_state(AgentState::Stopped);
 }
 
-/// Gives messages to a new agent until it fails or should stop.
+/// Creates an agent, and feeds it messages until it fails or is told to stop.
 pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
     place: &mut Place<M>,
     mut agent: A,
@@ -115,7 +116,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         let control = batch.control;
         drop(batch);
         if !has_state && polled.is_ok() {
-            // An agent may have no snapshot while it is empty.
+            // An agent may return no snapshot while its state is empty.
             place.state = agent.save();
             has_state = place.state.is_some();
         }
@@ -158,16 +159,16 @@ struct Batch<'a, M: MessageType, A> {
     since_saved: &'a mut u64,
     /// The control message that ends the batch.
     control: Option<(Sequence, Control)>,
-    /// When the batch began, in nanoseconds after the start of the engine; 0 before that.
+    /// When the batch began, in nanoseconds after the start of the engine. It is 0 until the batch begins.
     begun: u64,
-    /// No message before this one has a note. It is 0 until the batch begins.
+    /// No message before this sequence has a note. The value is 0 until the batch begins.
     next_note: Sequence,
     handled: Handled<'a>,
 }
 
 impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
-    /// Returns what the poller calls with each message. `is_simple` is true if the agent gets all messages,
-    /// and has no state.
+    /// Returns the callback that the poller calls for each message. `is_simple` is true if the agent receives
+    /// all messages and has no state.
     #[inline(always)]
     fn deliver(
         &mut self,
@@ -214,7 +215,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if let Some(age) = notes.age(sequence, self.begun) {
             self.handled.progress.measure(age, 1);
         }
-        // The filter and the key are the user's code, too.
+        // The filter and the key function are also user code.
         self.handled.progress.begin_message(sequence);
         if is_dead(dead, sequence, message, options)
             || before.iter().any(|before| before.gave_up_on(sequence))
@@ -234,7 +235,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 }
 
-/// Whether the agent has given up on this message. If so, this calls the user's hook.
+/// Whether the agent has dead-lettered this message. If so, this calls the user's hook.
 fn is_dead<M: MessageType>(
     dead: &mut Option<(Sequence, String)>,
     sequence: Sequence,
@@ -243,7 +244,7 @@ fn is_dead<M: MessageType>(
 ) -> bool {
     let Some((_, reason)) = dead.take_if(|(dead, _)| *dead == sequence) else { return false };
     if let Some(hook) = &options.on_dead_letter {
-        // A hook that panics doesn't bring the message back.
+        // The message stays a dead letter even if the hook panics.
         let _ = catch(|| {
             hook(message, &reason);
             Ok(())
