@@ -1,11 +1,11 @@
 //! Asymmetric fences: when two threads must not miss each other's stores, the rarely running thread pays the
 //! cost for both.
 //!
-//! Two threads that each store one word and then load the other's both need a fence in between (Dekker),
-//! which costs a publisher about ten nanoseconds per event. On Linux, one side can skip its fence:
-//! `membarrier` makes every running thread of the process execute one. Its caller therefore also fences on
-//! behalf of the other threads, wherever they are in their program order. See "asymmetric fences" in the C++
-//! paper P1202, and `membarrier(2)`.
+//! If two threads each store one word and then load the other thread's word, both need a fence between the
+//! store and the load (Dekker). That fence costs a publisher about ten nanoseconds per event. On Linux, one
+//! side can skip its fence, because `membarrier` makes every running thread of the process execute a fence.
+//! The caller of `membarrier` therefore also fences on behalf of the other threads, wherever they are in
+//! their program order. See "asymmetric fences" in the C++ paper P1202, and `membarrier(2)`.
 //!
 //! If the kernel has no `membarrier`, both sides fence. If the call becomes unavailable later, for example
 //! when the process enters a sandbox, publishers start fencing as soon as they notice. Until then they may
@@ -184,7 +184,7 @@ mod tests {
         let mut seen = Vec::with_capacity(ROUNDS as usize);
         for round in 1..=ROUNDS {
             begin.store(round, Ordering::Release);
-            // Waits until the other side has probably seen it.
+            // Waits until the other thread has probably seen the start of this round.
             (0..round % 256).for_each(|_| std::hint::black_box(()));
             mine.store(round, Ordering::Relaxed);
             assert!(heavy_fence());

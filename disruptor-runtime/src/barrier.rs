@@ -1,10 +1,10 @@
 //! Sequence barriers, as types: what a stage or a producer waits for.
 //!
-//! `After<3>` is the progress word of the fourth stage, `Workers<3, 2>` the words of a shard's two workers,
-//! and `Head` what the producers have published. A pair waits for both of its sides, so the compiler unrolls
-//! the waits of a fan-in. Each barrier caches the last value that it saw, and reloads it only after catching
-//! up with it. Downstream of a poller that may be dropped, stages wait for `AfterPoller<3, …>` and producers
-//! for `PollerGate<3>`.
+//! `After<3>` waits for the progress word of the fourth stage. `Workers<3, 2>` waits for the words of a
+//! shard's two workers, and `Head` waits for the producers to publish. A pair of barriers waits for both of
+//! its members, so the compiler unrolls the waits of a fan-in. Each barrier caches the last value that it
+//! loaded, and reloads the word only after the reader has caught up with that value. If a poller may be
+//! dropped, its downstream stages wait for `AfterPoller<3, …>`, and the producers wait for `PollerGate<3>`.
 
 mod after_poller;
 
@@ -29,20 +29,20 @@ pub trait Barrier<M>: Clone + Send {
     /// True if this barrier waits directly for the producers, now or after a poller is released.
     const FIRST: bool = false;
 
-    /// Returns the joined word of everything that this barrier waits for, for a reader that has handled
-    /// everything below `next`. `most` bounds the search for more events.
+    /// Combines all words that this barrier waits for into one progress word, and returns it. The reader has
+    /// handled every event below `next`. `most` limits the search for more events.
     fn poll(&mut self, memory: &M, next: Sequence, most: usize) -> i64;
 
-    /// Like `poll`, for readers that found nothing. If the pipeline is `closing`, this also sees an end that
-    /// came from outside.
+    /// Like `poll`, for a reader whose last poll found no events. If the pipeline is `closing`, this also
+    /// detects that the stream was ended from outside.
     fn poll_slow(&mut self, memory: &M, next: Sequence, most: usize, closing: bool) -> i64;
 
-    /// Calls `visit` with the signal of each word, and with a test of whether that word has progress for a
-    /// reader at `next`.
+    /// Calls `visit` for each word. The arguments are the word's signal, and a function that tests whether
+    /// the word has progress for a reader at `next`.
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>);
 
-    /// Parks until the words that haven't passed `next` have moved, the timeout has expired, or `over` has
-    /// become true and all waiters were woken.
+    /// Parks until every word that hasn't passed `next` has advanced, or until the timeout expires. Also
+    /// returns if `over` has become true and all waiters were woken.
     fn park(&self, memory: &M, next: Sequence, limit: Option<Duration>, over: &dyn Fn() -> bool) {
         if limit == Some(Duration::ZERO) {
             // There is no time left to park, so only yield to other threads.
@@ -149,7 +149,7 @@ impl<M: Memory, const STAGE: usize> Barrier<M> for After<STAGE> {
     }
 }
 
-/// Waits for all workers of a shard, whose words are `COUNT` from `FIRST` on.
+/// Waits for all workers of a shard. They use `COUNT` consecutive words, starting at index `FIRST`.
 #[derive(Clone, Debug)]
 pub struct Workers<const FIRST: usize, const COUNT: usize> {
     seen: [i64; COUNT],

@@ -5,9 +5,9 @@ use crate::sync::{Ordering, Tally};
 /// The number of size classes: one for each power of two.
 const SIZES: usize = 32;
 
-/// A stage's counters. Only the stage's thread writes them, on cache lines of its own and with plain loads
-/// and stores, so counting costs next to nothing while nobody reads. All accesses are `Relaxed`, because no
-/// other data depends on them.
+/// A stage's counters. Only the stage's thread writes them, with plain loads and stores, and they have their
+/// own cache lines. Counting therefore costs almost nothing while no other thread reads them. All accesses
+/// are `Relaxed`, because no other data depends on the counters.
 #[repr(C)]
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
@@ -113,7 +113,7 @@ fn class(size: usize) -> usize {
 #[non_exhaustive]
 pub struct StageCounters {
     /// The number of events in finished batches, excluding gaps and other workers' events. A batch in which
-    /// the stage failed isn't counted; the cursor shows how far the stage got in it.
+    /// the stage failed isn't counted. The cursor shows how much of that batch the stage handled.
     pub events: u64,
     /// The number of finished batches.
     pub batches: u64,
@@ -123,8 +123,8 @@ pub struct StageCounters {
     pub looks: u64,
     /// How often the stage parked.
     pub parks: u64,
-    /// How often the stage rested (delayed briefly) after a small batch, either because that speeds up a
-    /// dense stream or to test whether it does. See [`Wait::gathers`](crate::wait::Wait::gathers).
+    /// How often the stage paused briefly after a small batch. A stage pauses either because pauses speed up
+    /// a dense stream, or to test whether they do. See [`Wait::gathers`](crate::wait::Wait::gathers).
     pub rests: u64,
     /// How many errors the handler returned. Panics aren't counted.
     pub faults: u64,
@@ -161,15 +161,15 @@ impl StageCounters {
 pub struct BatchSizes([u64; SIZES]);
 
 impl BatchSizes {
-    /// Returns the size classes that contain batches: the largest size of the class, and the number of
-    /// batches. The class 8, for example, has batches of 5 to 8 events. The last class, 2³¹, also has all
-    /// larger batches.
+    /// Returns a pair for each size class that contains batches: the largest size in the class, and the
+    /// number of batches. For example, class 8 counts batches of 5 to 8 events. The last class, 2³¹, also
+    /// counts all larger batches.
     pub fn classes(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.0.iter().enumerate().filter(|(_, count)| **count > 0).map(|(class, count)| (1 << class, *count))
     }
 
-    /// Returns the buckets of a Prometheus histogram: one for each class that a ring of this size can have,
-    /// and a last one for everything beyond.
+    /// Returns the buckets of a Prometheus histogram. There is one bucket for each size class that is
+    /// possible in a ring of this size, and a final bucket for all larger sizes.
     #[cfg(feature = "prometheus")]
     pub(crate) fn buckets(&self, ring: usize) -> Vec<(f64, u64)> {
         // The last class has no bound.

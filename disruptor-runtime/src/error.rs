@@ -22,7 +22,7 @@ pub(crate) enum Why {
     Failed(Failure),
     /// The poller with this name was dropped.
     PollerDropped(&'static str),
-    /// Another process has the poller with this name.
+    /// The poller with this name runs in another process.
     Elsewhere(&'static str),
     /// An earlier process has released the poller with this name.
     Released(&'static str),
@@ -42,7 +42,8 @@ impl Closed {
         Self(Arc::new(why))
     }
 
-    /// Ranks the reason, to report the most important one of several: first a failure, then an early end.
+    /// Ranks the reason, so that the most important of several reasons is reported. A failure ranks highest,
+    /// followed by an early end.
     pub(crate) fn rank(&self) -> u8 {
         match &*self.0 {
             Why::Failed(_) => 2,
@@ -130,9 +131,9 @@ impl fmt::Display for Closed {
 
 /// Exists only to put a hint into a rustc error message.
 ///
-/// If a closure for [`run`](crate::Pipeline::run) uses `?` and ends in `Ok(())`, rustc can't infer its error
-/// type. It then lists the types into which `?` could convert a [`Closed`]. The name of this module's type
-/// shows the user what to write.
+/// If a closure for [`run`](crate::Pipeline::run) uses `?` and ends in `Ok(())`, rustc can't infer the
+/// closure's error type. The compiler then lists the types into which `?` could convert a [`Closed`]. This
+/// module's type appears in that list, and its name shows the user what to write.
 pub mod end_the_closure_with {
     use std::marker::PhantomData;
 
@@ -296,7 +297,7 @@ pub enum SpawnError {
         /// The cores of this machine.
         cores: Vec<usize>,
     },
-    /// The setting `cores` names fewer cores than there are threads without a `core` of their own.
+    /// The `cores` setting lists too few cores. Each thread without its own `core` setting needs one.
     #[error(
         "`cores` is [{}], but {threads} threads need a core each: name more cores, or fuse stages (`a + b`)",
         list(.cores)

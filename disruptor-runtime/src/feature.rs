@@ -1,7 +1,7 @@
 //! Names the missing feature in the compiler's error if a method needs one.
 
-/// No type implements this trait. Without the feature `async`, the methods that need it are in
-/// implementations that require this trait, so the compiler's error names the feature.
+/// No type implements this trait. When the `async` feature is off, the async methods are declared in `impl`
+/// blocks that require this trait. The compiler's error then names the missing feature.
 ///
 /// The bound is on the implementations instead of the methods, so that a user's method with the same name is
 /// still found.

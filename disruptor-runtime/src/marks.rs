@@ -1,9 +1,9 @@
 //! Which events a stage withholds from downstream stages: one bit per slot.
 //!
-//! Only the stage's thread writes its marks, and it does so before it stores its word with
-//! [`HOLES`](crate::progress::HOLES). A thread sees the marks if it has read that word, or the word of any
-//! stage that has read it. A bit is reused for the next event in its slot, which isn't published until every
-//! downstream stage has handled the previous event.
+//! Only the stage's thread writes the stage's marks, and it writes them before it stores its progress word
+//! with [`HOLES`](crate::progress::HOLES). Another thread sees the marks once it has loaded that word, either
+//! directly or through the word of a downstream stage. A bit is reused for the next event in the same slot.
+//! That event isn't published until every downstream stage has handled the previous event.
 
 use std::ops::Range;
 
@@ -21,9 +21,9 @@ pub(crate) struct Marks(OnceLock<Words>);
 
 #[derive(Debug)]
 enum Words {
-    /// Only this process uses them.
+    /// Only this process uses the marks.
     Own(Box<[AtomicU64]>),
-    /// They are stored in a segment that several processes share.
+    /// The marks are stored in a segment that several processes share.
     Shared(&'static [AtomicU64]),
 }
 
@@ -47,7 +47,7 @@ impl Marks {
         self.0.get().is_some()
     }
 
-    /// How many consecutive events have a bit each: as many as the ring has slots, and at least 64.
+    /// The number of consecutive events that have distinct bits. This is the ring size, but at least 64.
     pub(crate) fn span(&self) -> i64 {
         (self.words().len() * BITS) as i64
     }

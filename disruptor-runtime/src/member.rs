@@ -69,12 +69,13 @@ impl Present {
 
     /// Ends a stage whose process has died, at its current position. Downstream stages end there, too.
     pub fn end_dead_stage(&self, word: usize) {
-        // Downstream stages may not yet have reached events that it withheld, or gaps that it passed.
+        // Downstream stages may not yet have reached the events that the dead stage withheld, or the gaps
+        // that it skipped.
         self.0.end_stage(word, self.stage(word).0 | HOLES);
     }
 
-    /// Advances a stage whose process has died past everything that its upstream stages have handled, without
-    /// handling those events. Returns true if it advanced.
+    /// Advances a stage whose process has died to the position of its upstream stages. The events in between
+    /// are skipped. Returns true if the stage advanced.
     pub fn skip(&self, word: usize) -> bool {
         let (memory, (next, ended)) = (&*self.0, self.stage(word));
         let passed = passed_before(memory, word, next);
@@ -99,7 +100,7 @@ impl Present {
         true
     }
 
-    /// Wakes the waiters of all processes. A process that has died may have left some asleep.
+    /// Wakes the waiting threads of all processes. A process may have died before it could wake them.
     pub fn wake_all(&self) {
         self.0.signals(&mut |signal| signal.wake_anyway());
     }

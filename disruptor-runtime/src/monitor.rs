@@ -1,4 +1,5 @@
-//! Monitors a running pipeline from outside. Only the reader pays for this, not the stages or producers.
+//! Monitors a running pipeline from outside. Monitoring costs time only on the thread that reads the monitor,
+//! not in the stages or producers.
 
 use std::fmt;
 
@@ -36,7 +37,8 @@ pub struct Progress {
     /// For a shard, this is the slowest worker's cursor.
     pub cursor: Sequence,
     /// How many published events the stage hasn't handled yet. With several producers, claimed events count
-    /// as published. It is 0 for a poller that was dropped and no longer holds anything back.
+    /// as published. The backlog is 0 for a poller that was dropped and no longer gates any stage or
+    /// producer.
     pub backlog: usize,
     /// How many events the stage has skipped because its handler failed on them.
     pub skipped: u64,

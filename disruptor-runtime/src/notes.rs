@@ -1,9 +1,9 @@
 //! Shared metadata that the processes of a pipeline record next to its memory: how many events were dropped,
 //! how the producer and each stage run, and which cores were chosen for them.
 //!
-//! The words are the drop count, a role for the producer, and a role and a core for each progress word. Zero
-//! means that nothing is recorded. A process records roles and cores only while no other process has the
-//! segment open, so no operation here needs to order anything.
+//! The notes consist of the drop count, the producer's role, and a role and a core for each progress word.
+//! Zero means that nothing is recorded. A process records roles and cores only while no other process has the
+//! segment open, so these operations need no memory ordering.
 
 use std::fmt;
 
@@ -11,10 +11,11 @@ use crate::memory::AnyMemory;
 use crate::sync::{Ordering, Tally};
 use crate::wait::Wake;
 
-/// How the producer or a stage runs. Processes must agree on it, because it decides who sends wake-ups.
+/// How the producer or a stage runs. All processes must agree on the role, because it determines which
+/// threads send wake-ups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// On its own thread, whose wait needs these wake-ups.
+    /// On its own thread, with a wait strategy that needs this kind of wake-up.
     Thread(Wake),
     /// On the thread of another stage.
     Fused,
@@ -23,7 +24,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// Returns all roles. Rings store a role as its position here, so add new ones at the end.
+    /// Returns all roles. A ring stores a role as its index in this list, so add new roles at the end.
     fn all() -> impl Iterator<Item = Self> {
         let waits = [Wake::Never, Wake::Dozing, Wake::Lite, Wake::Fenced].into_iter();
         let waiting =

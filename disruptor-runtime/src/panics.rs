@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Drops a user value and contains a panic in its destructor, so that shutdown completes.
+/// Drops a user value and catches any panic from its destructor, so that shutdown completes.
 pub(crate) fn drop_quietly<T>(value: T) {
     quietly(|| drop(value));
 }

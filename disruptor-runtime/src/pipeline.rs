@@ -120,11 +120,12 @@ where
 
     /// Chooses cores for the stages' threads and pins them. Stages with a `core` option keep that core.
     ///
-    /// It takes isolated cores first, then one hardware thread of each core, and prefers cores near the
-    /// calling thread. The calling thread's core stays free, so that the thread can publish from there.
+    /// This method picks isolated cores first, then one hardware thread of each physical core. It prefers
+    /// cores near the calling thread. The calling thread's core stays free, so that this thread can use it
+    /// for publishing.
     ///
-    /// It chooses among the isolated cores and the cores in the calling thread's affinity mask. If that
-    /// thread is pinned to a single core, it chooses among all cores of the container or cgroup.
+    /// The candidates are the isolated cores and the cores in the calling thread's affinity mask. If the
+    /// calling thread is pinned to a single core, all cores of the container or cgroup are candidates.
     ///
     /// This never fails. If there are too few cores, or the OS refuses one, some threads stay unpinned, and
     /// the [plan](Running::plan) contains a warning.
@@ -135,9 +136,9 @@ where
         self
     }
 
-    /// Gives the stages' threads a real-time priority from 1 to 99 (Linux, `SCHED_FIFO`). Until they block,
-    /// they preempt all threads with a lower priority or none. If the OS refuses, they keep their normal
-    /// priority, and the [plan](Running::plan) contains a warning.
+    /// Gives the stages' threads a real-time priority from 1 to 99 (Linux, `SCHED_FIFO`). While these threads
+    /// are runnable, they preempt all normal threads and all real-time threads with a lower priority. If the
+    /// OS refuses, the threads keep their normal priority, and the [plan](Running::plan) contains a warning.
     ///
     /// Such a thread can starve other threads on its core if its wait strategy never sleeps. Pin it to a core
     /// that no other thread needs.
@@ -196,9 +197,10 @@ where
     /// This allocates and fills the ring; publishing allocates nothing. When it returns, all threads are
     /// running and pinned.
     ///
-    /// Handlers own what they use. A `move` closure that increments a counter updates its own copy, so you
-    /// don't see the result outside. Use a [`Handler`](crate::Handler) with a field instead, which
-    /// [`join`](Running::join) returns, or let the closure borrow with [`run`](Self::run).
+    /// Handlers own the values that they use. A `move` closure that increments a counter updates its own
+    /// copy, so the caller doesn't see the result. Instead, keep the counter in a field of a
+    /// [`Handler`](crate::Handler), and get the handler back from [`join`](Running::join). Or start the
+    /// pipeline with [`run`](Self::run), so that the closure can borrow the counter.
     ///
     /// # Errors
     /// [`SpawnError`], for example if a core, a priority or a thread isn't available, or a batch limit is
@@ -221,8 +223,8 @@ where
     /// Like [`spawn`](Self::spawn), but also returns the [pollers](crate::Poller) of the stages with the
     /// option `poll`: a struct with a field for each.
     ///
-    /// Bind all three values in one `let`. Pollers that you haven't moved elsewhere are then dropped before
-    /// the `Running`, which would otherwise wait for them.
+    /// Bind all three values in one `let`, so that any pollers you haven't moved elsewhere are dropped before
+    /// the `Running`. Otherwise the `Running` would wait for them.
     ///
     /// # Errors
     /// Like [`spawn`](Self::spawn).

@@ -1,5 +1,5 @@
-//! Prefetches cache lines for writing. Other cores have read them since the last write, so a store would wait
-//! for its line.
+//! Prefetches cache lines for writing. Other cores have read these lines since the last write, so without a
+//! prefetch a store would stall until this core owns the line again.
 
 /// Size of a cache line, in bytes.
 pub(crate) const LINE: usize = 64;

@@ -42,8 +42,8 @@ pub unsafe fn stage(shared: *const u8, layout: &Layout, word: usize) -> (Sequenc
     (progress::count(word), word & END != 0)
 }
 
-/// Ends the claims that dead producers have left in a closed stream, which the stages would otherwise wait
-/// for. Wakes nobody.
+/// Terminates the claims that dead producers have left in a closed stream. The stages would otherwise wait
+/// for those claims. This function sends no wake-ups.
 ///
 /// # Safety
 /// `shared` points to the writable shared memory of a pipeline with the producers `P`, this layout and this
@@ -66,7 +66,7 @@ pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words
     }
 }
 
-/// What a program that runs no stage knows about a pipeline in a segment.
+/// The information about a pipeline in a segment that is available to a program that runs none of its stages.
 #[derive(Debug)]
 pub struct Outline {
     /// The pipeline's name.

@@ -22,8 +22,9 @@ pub struct AfterPoller<const STAGE: usize, U> {
 }
 
 impl<M: Memory, const STAGE: usize, U: Barrier<M>> Barrier<M> for AfterPoller<STAGE, U> {
-    /// If only producers are left upstream, this stage is the first to see holes. It checks for them from the
-    /// start, because the poller's word reports them just as a first stage's word does.
+    /// If only producers are left upstream, this stage is the first to see holes. The stage checks for holes
+    /// even before the release, because the poller's word reports holes in the same way as a first stage's
+    /// word.
     const FIRST: bool = U::FIRST;
 
     #[inline(always)]
@@ -68,11 +69,12 @@ impl<const STAGE: usize, U> AfterPoller<STAGE, U> {
     }
 }
 
-/// Gates the producers on a poller that waits only for them. Once the poller is released, the producers are
-/// gated on what they have published themselves.
+/// Gates the producers on a poller that has no upstream stage. Once the poller is released, the producers are
+/// gated on their own published position.
 ///
-/// The poller's word then keeps advancing: everything below its count is published, and may be overwritten
-/// when the ring wraps. A claim that is still being written holds back the producers that would lap it.
+/// The poller's word keeps advancing after the release. Every event below the word's count is published, and
+/// may be overwritten when the ring wraps. A claim that is still being written blocks the producers that
+/// would lap it.
 #[derive(Clone, Debug, Default)]
 pub struct PollerGate<const STAGE: usize> {
     seen: i64,
@@ -92,9 +94,9 @@ impl<const STAGE: usize> PollerGate<STAGE> {
             let closing = memory.cold().control.state() != State::Open;
             let published = memory.head().poll_slow(progress::count(floor), memory.ring(), closing);
             if progress::count(published) > progress::count(floor) {
-                // Release: threads that start from this word also see that everything below it is published.
-                // This must happen before any producer claims the slots that it frees: the word must never
-                // refer to an overwritten slot.
+                // Release: threads that start from this word also see that every event below it is published.
+                // The word must be updated before any producer claims the freed slots, so that it never
+                // refers to an overwritten slot.
                 words.word.fetch_max(progress::count(published) | END, Ordering::Release);
                 return published;
             }

@@ -19,7 +19,7 @@ pub(crate) struct End {
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The number of stages, workers and pollers that haven't ended. Each may touch events.
+    /// The number of stages, workers and pollers that haven't ended. Any of them may still access events.
     pub(crate) users: usize,
     /// No users are left, and no new user can enter.
     pub(crate) ended: bool,

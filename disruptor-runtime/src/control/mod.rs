@@ -1,5 +1,5 @@
-//! What a pipeline's threads share besides the hot words: its state, its first failure, and which stages
-//! still run.
+//! The state that a pipeline's threads share off the hot path: whether it is open, its first failure, and
+//! which stages are still running.
 
 mod end;
 
@@ -66,13 +66,14 @@ pub struct Control {
     joined: OnceLock<()>,
 }
 
-/// Which launch of a stage currently runs on each word. Words are reused, so a word alone doesn't identify a
-/// stage.
+/// Records which launch of a stage currently uses each progress word. Words are reused, so a word alone
+/// doesn't identify a stage.
 #[derive(Debug)]
 struct Starts {
     /// The number of launches so far.
     count: u64,
-    /// For each word, the number of the launch that runs on it, counting from 1; 0 if there is none.
+    /// For each word, the number of the launch that uses the word, counting from 1. The entry is 0 if the
+    /// word is unused.
     on: Vec<u64>,
 }
 
@@ -115,10 +116,11 @@ impl Control {
         }
     }
 
-    /// Moves to `state`, unless the pipeline is already there or further. Returns true if this is a change
-    /// and stages still run.
+    /// Moves to `state`, unless the pipeline is already in that state or a later one. Returns true if the
+    /// state changed and stages are still running.
     pub(crate) fn advance(&self, state: State) -> bool {
-        // Release: pairs with `state`. Acquire: a later close also sees what came before an earlier one.
+        // Release: pairs with `state`. Acquire: a thread that closes the pipeline again also sees the writes
+        // that preceded the first close.
         let before = self.state.fetch_max(state as u32, Ordering::AcqRel);
         before < state as u32 && self.alive.load(Ordering::Relaxed) != 0
     }
@@ -142,7 +144,7 @@ impl Control {
         lock(&self.failure).clone()
     }
 
-    /// Records what was started: the whole pipeline, or more stages.
+    /// Records the plan of the threads that were started, either for the whole pipeline or for added stages.
     pub(crate) fn set_plan(&self, plan: RunPlan) {
         let mut known = lock(&self.plan);
         if known.threads.is_empty() {
@@ -175,17 +177,17 @@ impl Control {
         })
     }
 
-    /// Records that the pipeline ends because this poller is dropped, if it is open.
+    /// If the pipeline is still open, records that it ends because this poller is dropped.
     pub(crate) fn leave(&self, poller: &'static str) {
         self.end_by(EndCause::Poller(poller));
     }
 
-    /// Records that the pipeline ends because no sequences are left, if it is open.
+    /// If the pipeline is still open, records that it ends because no sequences are left.
     pub(crate) fn use_up(&self) {
         self.end_by(EndCause::NoSequence);
     }
 
-    /// Records that the pipeline ends because its `Running` is dropped, if it is open.
+    /// If the pipeline is still open, records that it ends because its `Running` is dropped.
     pub(crate) fn leave_without_handle(&self) {
         self.end_by(EndCause::Handle);
     }

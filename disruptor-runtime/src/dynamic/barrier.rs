@@ -75,9 +75,9 @@ impl Upstreams {
         if forwarded {
             words.sort_unstable();
             words.dedup();
-            // If only the producers are left, this stage must check for gaps itself. Downstream stages may
-            // still have gaps ahead that only the poller has seen, so this announces gaps for one lap of the
-            // ring.
+            // If only the producers are left upstream, this stage must check for gaps itself. Downstream
+            // stages may not yet have reached gaps that only the poller has seen. This stage therefore
+            // announces gaps for one lap of the ring.
             let gaps = GapFlag { flag: HOLES, until: next + memory.ring() as i64 };
             self.source = Source::of(&words, gaps);
         }

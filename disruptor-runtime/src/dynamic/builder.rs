@@ -54,15 +54,16 @@ pub struct Builder<E, P = One> {
 }
 
 impl<E: Send + Sync + 'static> Builder<E> {
-    /// Describes a pipeline with one producer. `event` fills each of the `ring` slots, a power of two.
+    /// Describes a pipeline with one producer. `ring` is the number of slots, and must be a power of two.
+    /// `event` creates the initial event for each slot.
     pub fn single(ring: usize, event: impl FnMut() -> E + 'static) -> Self {
         Self::new(ring, event)
     }
 }
 
 impl<E: Send + Sync + 'static> Builder<E, Many> {
-    /// Describes a pipeline with several producers: clone the one that the pipeline returns. `ring` and
-    /// `event` mean the same as for [`single`](Builder::single).
+    /// Describes a pipeline with several producers. To get more producers, clone the producer that the
+    /// pipeline returns. `ring` and `event` mean the same as for [`single`](Builder::single).
     pub fn multi(ring: usize, event: impl FnMut() -> E + 'static) -> Self {
         Self::new(ring, event)
     }
@@ -153,9 +154,9 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         self
     }
 
-    /// Sends wake-ups even if none of these stages blocks while it waits. Call this if you will add stages
-    /// with a blocking wait later. Without wake-ups, such a stage sleeps for 50 µs at a time instead of
-    /// parking.
+    /// Makes the pipeline send wake-ups even if none of its initial stages has a blocking wait strategy. Call
+    /// this if you will add stages with a blocking wait strategy later. Without wake-ups, such a stage sleeps
+    /// for 50 µs at a time instead of parking.
     pub fn wake_ups(&mut self) -> &mut Self {
         self.wakes = true;
         self
@@ -183,8 +184,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
     /// Adds stages in the order that a string describes, for example from a config file: `< a -> (b, c) ->
     /// d > < b -> e >`. The syntax is the same as in `disruptor!`.
     ///
-    /// Write a pool as `[work; 4]`. Each stage has its own thread here, so `a + b` means `a -> b`.
-    /// [`build`](Self::build) reports errors in the string.
+    /// Write a pool as `[work; 4]`. In a pipeline built at run time, each stage has its own thread, so `a +
+    /// b` means `a -> b`. [`build`](Self::build) reports errors in the string.
     pub fn chains(&mut self, chains: &str, stages: impl IntoIterator<Item = Stage<E>>) -> &mut Self {
         let given: Vec<_> = stages.into_iter().collect();
         let workers = |name: &str| given.iter().find(|stage| stage.name == name).map(Stage::workers);

@@ -13,7 +13,7 @@ use crate::wait::{Blocks, Idle, UNDECLARED_PARK, Wait};
 /// A handler that is returned to the user.
 pub(crate) type AnyHandler = Box<dyn Any + Send>;
 
-/// [`Apply`] for handlers of any type. All of them are told where their batches end.
+/// [`Apply`] for handlers of any type. Every such handler is notified of the end of each batch.
 trait Erased<E>: Send {
     /// # Safety
     /// See [`HandlerSlot::make`].
@@ -176,8 +176,8 @@ unsafe impl<E> Apply<E> for Boxed<E> {
 
 /// A boxed wait strategy.
 pub struct AnyWait {
-    /// The mutex makes producers `Sync`, and with them the errors that return a producer. Code with exclusive
-    /// access doesn't lock it.
+    /// The mutex makes producers `Sync`, and therefore also the errors that contain a producer. Code with
+    /// exclusive access doesn't lock the mutex.
     inside: Mutex<Box<dyn ErasedWait>>,
     blocks: bool,
     /// Whether this pipeline sends wake-ups. If not, the wait strategy sleeps briefly instead of parking.

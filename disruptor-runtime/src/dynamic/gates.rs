@@ -4,14 +4,14 @@
 //! Producers read the list under a lock, and only when they have used up their known free slots, or completed
 //! a lap of the ring. Changes are safe for these reasons:
 //!
-//! - A producer's limit is at most the lowest gate plus the size of the ring, computed with the list locked.
-//!   No gate is beyond the events that are published without a gap.
-//! - A new stage reads the count of those events, `s`, under the lock, and starts there. Limits granted
-//!   earlier are at most `s` plus the ring size, so they overwrite nothing from `s` on. Limits granted later
-//!   respect the new stage.
-//! - Events that one of several producers has claimed and not yet published are at `s` or later, and so
-//!   beyond every gate. No producer laps them, even if the older stages leave.
-//! - When a stage has ended, the words that it waited for replace its word in the list.
+//! - A producer's limit is at most the lowest gate plus the size of the ring, and is computed while the list
+//!   is locked. No gate is ahead of the contiguously published events.
+//! - A new stage reads `s`, the count of contiguously published events, under the lock, and starts at `s`.
+//!   Limits granted earlier are at most `s` plus the ring size, so they don't let a producer overwrite `s` or
+//!   any later event. Limits granted later take the new stage into account.
+//! - With several producers, an event may be claimed but not yet published. Such an event is at `s` or later,
+//!   and therefore ahead of every gate. No producer laps it, even if the older stages are removed.
+//! - When a stage has ended, its word in the list is replaced by the words of its upstream stages.
 
 use super::memory::Dynamic;
 use crate::Sequence;
@@ -26,7 +26,8 @@ use crate::sync::{Ordering, lock};
 #[derive(Debug, Default)]
 pub(super) struct GateList {
     gates: Vec<Gate>,
-    /// Used while there is no gate: everything below it is published, and the next lap may overwrite it.
+    /// Used while there is no gate. Every event below this sequence is published, and may be overwritten in
+    /// the next lap.
     floor: Sequence,
 }
 
@@ -46,8 +47,8 @@ impl Gate {
 }
 
 impl GateList {
-    /// Returns the joined word of all gates, for a producer that wants to advance beyond `next` and last saw
-    /// the values `seen`.
+    /// Combines the words of all gates into one progress word, and returns it. The producer wants to advance
+    /// beyond `next`, and `seen` holds the values that it last loaded.
     fn poll<E: Send + Sync, P: Publication>(
         &mut self,
         memory: &Dynamic<E, P>,
@@ -74,7 +75,7 @@ impl GateList {
         words.reduce(progress::join).unwrap_or_default()
     }
 
-    /// Returns the word of the events that are published without a gap. No gate is beyond it.
+    /// Returns a progress word that counts the contiguously published events. No gate is ahead of this count.
     fn published<E: Send + Sync, P: Publication>(&self, memory: &Dynamic<E, P>) -> i64 {
         // Acquire: as in `poll`. Everything below a gate is published, as its stage has handled it.
         let words = self.gates.iter().map(|gate| memory.stage(gate.word).word.load(Ordering::Acquire));
@@ -118,8 +119,8 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
         }
     }
 
-    /// Replaces the gate `own` by the words that its stage waited for. Calls `end` first, with the list
-    /// locked. After that, the stage's word is final, and the stage touches no event any more.
+    /// Replaces the gate `own` with the words of its upstream stages. Calls `end` first, with the list
+    /// locked. After that call, the stage's word is final, and the stage no longer accesses any event.
     pub(super) fn replace_gate(&self, own: usize, upstreams: &[usize], end: impl FnOnce()) {
         let mut list = lock(&self.gates);
         end();

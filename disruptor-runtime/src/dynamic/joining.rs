@@ -26,8 +26,8 @@ impl<'a, E: Send + Sync, P: Publication> Joining<'a, E, P> {
 impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
     fn drop(&mut self) {
         let Self { memory, joined } = *self;
-        // Joins the threads first: a thread's last action is to report, by its word, that the stage has
-        // ended. The stage's start was cancelled.
+        // Joins the threads first, because a thread's last action is to report the end of the stage, which it
+        // identifies by its word. The stage's start was cancelled.
         memory.cold().control.threads_of(joined.id).into_iter().for_each(|thread| drop(thread.join()));
         let mut registry = memory.registry();
         // The stage has handled nothing, and no stage waits for it. The words that it should have waited for

@@ -101,9 +101,9 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         Ok((producer, running))
     }
 
-    /// Like [`spawn`](Self::spawn), but also returns the pollers. Bind all three values in one `let`. Pollers
-    /// that you haven't moved elsewhere are then dropped before the `Running`, which would otherwise wait for
-    /// them.
+    /// Like [`spawn`](Self::spawn), but also returns the pollers. Bind all three values in one `let`, so that
+    /// any pollers you haven't moved elsewhere are dropped before the `Running`. Otherwise the `Running`
+    /// would wait for them.
     ///
     /// # Errors
     /// [`SpawnError`], in which case no thread is left running.
@@ -203,8 +203,8 @@ struct ThreadOptions {
 /// Plans one thread of a stage.
 ///
 /// # Safety
-/// No other thread uses the word. The upstreams in `joined` imply the order in which the stage may access the
-/// events.
+/// No other thread may use the word. The upstreams in `joined` must enforce the order in which the stage may
+/// access the events.
 unsafe fn plan_thread<E, P, A>(
     plan: &mut Launch<'static, Dynamic<E, P>, ()>,
     apply: A,

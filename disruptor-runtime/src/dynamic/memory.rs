@@ -44,7 +44,8 @@ struct Hot<E> {
 pub(super) struct Removal {
     /// True if the stage must end because it is being removed.
     pub(super) leaving: AtomicBool,
-    /// Set if the stage was a poller and is released: downstream stages wait for this instead.
+    /// Set if the stage was a poller and has been released. Downstream stages then wait for the poller's
+    /// upstreams, which are stored here.
     pub(super) forward: Mutex<Option<Forward>>,
 }
 
@@ -55,9 +56,9 @@ pub(super) struct Forward {
     pub(super) words: Vec<usize>,
 }
 
-// SAFETY: threads reach the events only through `slot`. The progress words let them take turns, or read at
-// the same time, and `E` is `Send` and `Sync`. The rest consists of atomics and locks, and of handlers that
-// are `Send` and behind a lock.
+// SAFETY: threads access the events only through `slot`. The progress words ensure that threads either access
+// an event one at a time, or only read it, and `E` is `Send` and `Sync`. The other fields are atomics, locks,
+// and handlers that are `Send` and protected by a lock.
 unsafe impl<E: Send + Sync, P: Sync> Sync for Dynamic<E, P> {}
 
 // SAFETY: the memory owns the slices, and they never change. The number of slots is a power of two, and all
@@ -118,10 +119,10 @@ unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
         let Some(id) = registry.id_of(word) else { return };
         let upstreams = registry.upstreams(id);
         *lock(&self.removal(word).forward) = Some(Forward { words: upstreams.clone() });
-        // The end is stored while the gates are locked. Otherwise a producer could find it in the list, and
-        // mistake it for the end of the pipeline.
+        // The end flag is stored while the gates are locked. Otherwise a producer could see the flag on a
+        // gate in the list, and mistake it for the end of the pipeline.
         self.replace_gate(word, &upstreams, || {
-            // Release: downstream stages that see the end also see what to wait for instead.
+            // Release: downstream stages that see the end flag also see which words to wait for instead.
             self.stage(word).word.store(last | END, Ordering::Release);
         });
         let free = registry.release(id);

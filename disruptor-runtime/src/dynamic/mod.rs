@@ -54,17 +54,17 @@
 //!
 //! # Checks
 //!
-//! [`Builder::build`] and [`Stages::add`] check what the compiler checks in a declaration: cycles, and stages
-//! that write events while another stage accesses them. Closures don't say which fields they touch, so these
-//! checks cover whole events. If two stages must write different fields at the same time, use a declaration.
-//! A handler of [`Stage::new`] can only read.
+//! [`Builder::build`] and [`Stages::add`] run the same checks that the compiler runs on a declaration. They
+//! reject cycles, and stages that write events while another stage accesses them. Closures don't declare
+//! which fields they access, so these checks apply to whole events. If two stages must write different fields
+//! at the same time, use a declaration. A handler passed to [`Stage::new`] can only read.
 //!
 //! # Adding and removing stages
 //!
-//! A new stage waits for the producers or for other stages. It gets every event from the sequence that
-//! [`Stages::add`] returns, which is the lowest one that isn't published yet. Other stages don't wait for the
-//! change. A stage can be removed if no other stage waits for it. A [`Poller`] can be dropped anywhere in the
-//! order; see [`OnDrop`].
+//! A new stage waits for the producers or for other stages. It receives every event, starting at the sequence
+//! that [`Stages::add`] returns, which is the lowest unpublished sequence. The other stages keep running
+//! during the change. A stage can be removed if no other stage waits for it. A [`Poller`] can be dropped even
+//! if other stages wait for it; see [`OnDrop`].
 //!
 //! # Costs
 //!
@@ -119,7 +119,7 @@ pub type One = Single;
 /// The publication type of a pipeline with several producers.
 pub type Many = Stamped<Box<[AtomicU32]>>;
 
-/// The producer of a pipeline that was built at run time. A `DynamicProducer<Event>` is the only one; a
-/// `DynamicProducer<Event, Many>` can be cloned.
+/// The producer of a pipeline that was built at run time. A `DynamicProducer<Event>` is its pipeline's only
+/// producer. A `DynamicProducer<Event, Many>` can be cloned.
 pub type DynamicProducer<E, P = One> =
     Producer<(memory::Dynamic<E, P>, gates::Gates, erased::AnyWait, erased::AnyWait)>;

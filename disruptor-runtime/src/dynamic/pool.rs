@@ -8,7 +8,7 @@ use crate::sync::Arc;
 
 /// How workers share the events.
 pub(super) enum Share<E> {
-    /// The workers take turns.
+    /// The workers get the events round-robin.
     Turns,
     /// Events with the same key go to the same worker.
     Key(Key<E>),
@@ -38,8 +38,8 @@ impl<E> Worker<E> {
     /// Creates the worker with this index out of `workers`.
     ///
     /// # Safety
-    /// If the workers share events by key, none of them writes: the user's key function may return different
-    /// keys for the same event, which several workers then handle at the same time.
+    /// If the workers share events by key, none of them may write. The user's key function may return
+    /// different keys for the same event, and several workers would then handle that event at the same time.
     pub(super) unsafe fn new(apply: Boxed<E>, share: Share<E>, index: usize, workers: usize) -> Self {
         Self { apply, share, index, workers }
     }
@@ -59,7 +59,7 @@ impl<E> Bound for Worker<E> {
     }
 }
 
-// SAFETY: this forwards to the handler inside, and the key function only reads. Workers that take turns pick
+// SAFETY: this forwards to the inner handler, and the key function only reads. Round-robin workers select
 // different events.
 unsafe impl<E: Sync> Apply<E> for Worker<E> {
     const ATOMIC_BATCHES: bool = true;

@@ -102,8 +102,8 @@ pub(super) fn memory(slots: usize, bytes: usize) -> Problem {
     Problem { code: "memory", text, help }
 }
 
-/// The largest ring. Pending claims, which may exceed the ring, must stay far below the flags of a progress
-/// word.
+/// The maximum ring size. Pending claims may exceed the ring size, and their count must stay far below the
+/// flag bits of a progress word.
 pub(super) const MAX_SLOTS: usize = 1 << 40;
 
 /// Converts a finding of the topology's checks. Replaces help texts that mention the macro's syntax.

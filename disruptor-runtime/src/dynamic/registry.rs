@@ -36,7 +36,7 @@ pub(super) struct Member {
     /// producers.
     pub(super) after: Vec<u64>,
     pub(super) words: Vec<usize>,
-    /// The words of released pollers that it may still read.
+    /// The words of released pollers that this stage may still read.
     retired: Vec<usize>,
     pub(super) state: State,
     pub(super) handlers: Vec<Slot<AnyHandler>>,
@@ -122,8 +122,9 @@ impl Registry {
     /// requested stays allocated for the life of the process.
     pub(crate) fn topology(&self) -> &'static Topology {
         let graph = self.graph();
-        // The check finds no errors, because new stages are checked, and no stage leaves while others wait
-        // for it. It fails only when the last stage has left.
+        // The check normally finds no errors, because new stages are checked when they are added, and no
+        // stage is removed while others wait for it. The check fails only after the last stage has been
+        // removed.
         let plan = check(&graph).ok();
         let upstreams = |stage| plan.as_ref().map_or(&[][..], |plan| plan.upstreams(stage));
         let gates = |stage| plan.as_ref().is_some_and(|plan| plan.gates().contains(&stage));
@@ -175,8 +176,9 @@ impl Registry {
         graph
     }
 
-    /// Adds stages if they and the current ones form a valid topology. New stages may refer to each other and
-    /// to current ones by name. Each of the `arrows` adds a pair of names to the order.
+    /// Adds stages if they form a valid topology together with the current stages. New stages may refer to
+    /// each other and to current stages by name. Each of the `arrows` is a pair of names, and makes the
+    /// second stage wait for the first.
     pub(super) fn join(
         &mut self,
         new_stages: &[NewStage],
@@ -307,7 +309,7 @@ impl Registry {
         member.after.iter().filter_map(of).flat_map(|member| &member.words).copied().collect()
     }
 
-    /// Removes a stage that no other stage waits for. Returns it, and the words that are free now.
+    /// Removes a stage that no other stage waits for. Returns the stage, and the words that have become free.
     pub(super) fn leave(&mut self, id: u64) -> Option<(Member, Vec<usize>)> {
         let at = self.members.iter().position(|member| member.id == id)?;
         let mut member = self.members.remove(at);
@@ -317,7 +319,7 @@ impl Registry {
     }
 
     /// Removes a poller. Its downstream stages wait for its upstreams instead. Returns the words that become
-    /// free, which exclude the poller's own word if other stages may still read it.
+    /// free. The poller's own word isn't among them if other stages may still read it.
     pub(super) fn release(&mut self, id: u64) -> Vec<usize> {
         let Some(at) = self.members.iter().position(|member| member.id == id) else { return Vec::new() };
         let poller = self.members.remove(at);
@@ -331,7 +333,7 @@ impl Registry {
         self.unused(poller.words.into_iter().chain(poller.retired).collect())
     }
 
-    /// Returns those of these words that no stage reads any more.
+    /// Filters `words`, keeping only the words that no stage reads any more.
     fn unused(&self, mut words: Vec<usize>) -> Vec<usize> {
         words.sort_unstable();
         words.dedup();

@@ -13,8 +13,8 @@ use crate::wait::Wait;
 /// Describes a stage: its name, its handler and its options.
 ///
 /// The handler can only read events, so stages may run concurrently. A stage that is created with
-/// [`writing`](Self::writing) may also modify them. No other stage may run concurrently with such a stage,
-/// which [`Builder::build`](super::Builder::build) checks.
+/// [`writing`](Self::writing) may also modify events. [`Builder::build`](super::Builder::build) checks that
+/// no other stage can run concurrently with a writing stage.
 ///
 /// ```
 /// use disruptor_runtime::dynamic::Stage;
@@ -56,8 +56,8 @@ impl<E: 'static> Stage<E> {
         Self::of(name, false, Role::One(Boxed::new(ByRef::new(given(handler)))))
     }
 
-    /// Creates a stage from a boxed handler, which is also returned boxed. It costs a call through the box
-    /// for each event; other handlers cost one for each batch.
+    /// Creates a stage from a boxed handler. The pipeline also returns the handler in its box. A boxed
+    /// handler costs one indirect call per event, whereas other handlers cost one indirect call per batch.
     pub fn boxed(name: impl Into<String>, handler: Box<dyn Handler<E> + Send>) -> Self {
         Self::of(name, false, Role::One(Boxed::new(ByRef::new(pointed(handler)))))
     }
@@ -91,8 +91,8 @@ impl<E: 'static> Stage<E> {
         Self::of(name, false, Role::Pool(workers, Share::Turns))
     }
 
-    /// Creates a pool whose workers may change their events. The workers take turns. No other stage may run
-    /// at the same time.
+    /// Creates a pool whose workers may modify their events. The events are distributed round-robin. No other
+    /// stage may run at the same time.
     pub fn writing_pool<H, Kind: 'static>(
         name: impl Into<String>,
         workers: impl IntoIterator<Item = H>,
@@ -131,7 +131,7 @@ impl<E: 'static> Stage<E> {
         self
     }
 
-    /// Sets how the stage waits for events, instead of the builder's setting. For a poller, this sets how
+    /// Sets how the stage waits for events, overriding the builder's setting. For a poller, this sets how
     /// [`poll_within`](super::Poller::poll_within) waits.
     pub fn wait<W: Wait + Clone>(self, wait: W) -> Self {
         Self { wait: Some(AnyWait::new(wait)), ..self }

@@ -36,8 +36,8 @@ use crate::sync::{Arc, Mutex, Ordering, lock};
 /// before you start the pipeline. It is cheap to clone, and may outlive the pipeline.
 ///
 /// An added stage receives every event from its starting sequence on, in order and exactly once. The other
-/// stages lose nothing and don't wait. Only producers that need free slots at that moment wait for the
-/// change.
+/// stages lose no events and keep running. A producer waits for the change only if it needs free slots at
+/// that moment.
 pub struct Stages<E, P = One> {
     memory: Arc<Dynamic<E, P>>,
     /// The default wait strategy for stages. Behind a lock, because a wait strategy doesn't have to be
@@ -101,14 +101,15 @@ pub enum RemoveError {
         /// The poller's name.
         stage: &'static str,
     },
-    /// A stage of this pipeline has called `remove`. Two stages that do so could wait for each other.
+    /// `remove` was called from a stage of this pipeline. This isn't allowed, because two stages could
+    /// deadlock by removing each other.
     #[error("a stage cannot remove stages of its own pipeline: call `remove` on another thread")]
     OwnThread,
     /// The pipeline has ended, and its handlers are collected.
     #[error(transparent)]
     Closed(#[from] Closed),
-    /// The stage is still handling a batch. It stops after that batch, and then holds nothing back. Call
-    /// `remove` again to get its handler.
+    /// The stage is still handling a batch. It stops after that batch, and then no longer blocks the
+    /// producers. Call `remove` again to get its handler.
     #[error(
         "`{stage}` is still handling a batch after {waited:?}, and will stop after that batch: call `remove` \
          again to get its handler"
@@ -126,8 +127,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         Self { memory, wait: Arc::new(Mutex::new(wait)), stack_size }
     }
 
-    /// Adds a stage that waits for the producers. Returns the sequence of the first event that it gets, which
-    /// is the lowest one that isn't published yet.
+    /// Adds a stage that waits for the producers. Returns the sequence of the first event that the stage
+    /// receives, which is the lowest unpublished sequence.
     pub fn add(&self, stage: Stage<E>) -> Result<Sequence, AddError> {
         self.add_after([""; 0], stage)
     }
@@ -286,8 +287,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if !by.is_empty() {
             return Err(RemoveError::WaitedOn { stage, by });
         }
-        // Another stage counts only once it has started, because its start may still fail. A stage that is
-        // already leaving can always be asked to leave again.
+        // Another stage counts as remaining only once it has started, because its start may still fail. It is
+        // always allowed to repeat the request for a stage that is already being removed.
         let mut others = registry.members().iter().filter(|member| member.id != id);
         if !leaves && !others.any(|other| other.state == State::Live) {
             return Err(RemoveError::Last { stage });
@@ -298,8 +299,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         for &word in &words {
             self.memory.mark_leaving(word);
-            // Acquire: pairs with the Release of the stage's end. A stage that has ended before doesn't read
-            // `leaving` any more, so its gate is replaced here.
+            // Acquire: pairs with the Release store of the stage's end flag. A stage that has already ended
+            // no longer reads `leaving`, so its gate is replaced here.
             if self.memory.stage(word).word.load(Ordering::Acquire) & END != 0 {
                 self.memory.replace_gate(word, &upstreams, || ());
             }
@@ -329,8 +330,8 @@ struct Leaving {
 }
 
 impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
-    /// Replaces the gate of a removed stage that has ended with its upstreams. Does nothing if the stage
-    /// isn't being removed, or if the gate is already replaced.
+    /// Once a removed stage has ended, replaces its gate with the words of its upstream stages. Does nothing
+    /// if the stage isn't being removed, or if the gate is already replaced.
     pub(super) fn detach(&self, id: u64, word: usize) {
         {
             let mut registry = self.registry();

@@ -2,12 +2,12 @@
 //! ring.
 //!
 //! An event may own something that a thread waits for, such as the sender of a reply. That thread may also
-//! own the producer, and with it the ring. So the events are dropped when the last stage has ended, not when
-//! the ring is freed. Slots that a producer may still be writing at that moment are left alone: their events
-//! are dropped when they are published.
+//! own the producer, which keeps the ring alive. The events are therefore dropped when the last stage has
+//! ended, not when the ring is freed. Slots that a producer may still be writing at that moment are skipped.
+//! The events in those slots are dropped when they are published.
 //!
-//! A slot whose event was dropped is marked in [`End`], and holds nothing. No producer can claim it, because
-//! the stream is closed; no stage reads it, because all have ended; and the ring skips it when it is freed.
+//! A slot whose event was dropped is marked as empty in [`End`]. No producer can claim the slot, because the
+//! stream is closed. No stage reads it, because all stages have ended. The ring's destructor skips it.
 
 use std::mem::needs_drop;
 use std::ops::Range;
@@ -64,9 +64,10 @@ pub(crate) fn check<M: Memory>(memory: &M) {
 /// Drops these events if they were published after the end. Call this after each publication.
 ///
 /// A claim that was granted before the close may be published after the last stage has ended. Either this
-/// function sees the close, or the thread that ends the pipeline sees the publication, because that thread
-/// waits until all CPUs have made their stores visible. If both still miss it, the only consequence is that
-/// the event stays until the ring is freed. Events that own nothing need none of this.
+/// function sees the close, or the thread that ends the pipeline sees the publication. This holds because
+/// that thread waits until all CPUs have made their stores visible. If each side still misses the other's
+/// store, the event merely stays in its slot until the ring is freed. Events that own no resources don't need
+/// this check.
 #[inline(always)]
 pub(crate) fn published<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     if const { needs_drop::<M::Event>() } {
@@ -94,7 +95,8 @@ pub(crate) fn settled<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     }
 }
 
-/// Drops the events in all slots that no producer may still write to. Returns true if that is every slot.
+/// Drops the events in all slots that producers can no longer write to. Returns true if this covered every
+/// slot.
 fn drop_events<M: Memory>(memory: &M) -> bool {
     let ring = memory.ring();
     let free = FreeSlots::new(memory);
@@ -155,7 +157,7 @@ impl FreeSlots {
 /// Drops the events that a ring still holds when it is freed.
 ///
 /// # Safety
-/// These are the slots of the ring that `end` belongs to, and nobody touches them any more.
+/// `slots` must be the slots of the ring that `end` belongs to, and no other thread may access them any more.
 pub(crate) unsafe fn drop_rest<E>(slots: *mut [UnsafeCell<E>], end: &End) {
     let emptied = &lock(&end.progress).emptied;
     if emptied.is_empty() {
@@ -190,7 +192,7 @@ impl<M: Memory> Drop for Entering<'_, M> {
 
 /// Call this when the thread of the stage with this word has finished.
 pub(crate) fn stage_ended(memory: &dyn AnyMemory, word: usize) {
-    // This comes first, so that a thread that joins finds the events dropped.
+    // Leave first, so that the events are already dropped when a join returns.
     memory.leave();
     memory.control().ended(word);
 }

@@ -34,13 +34,13 @@ use crate::stage_list::StageList;
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mark, OnceLock, Ordering, Tally, UnsafeCell, Weak};
 use crate::type_tokens::Ring;
 
-/// What the loops of stages and producers need from a pipeline's memory. They keep a reference to it, and no
-/// pointer into it.
+/// The interface through which the loops of stages and producers access a pipeline's memory. The loops keep a
+/// reference to the memory, but no pointer into it.
 ///
 /// # Safety
-/// [`stages`](Self::stages) and [`slots`](Self::slots) return the same slices each time. The number of slots
-/// is a power of two, and each holds an event as long as `self` lives. Only the current owner of a slot
-/// touches it.
+/// [`stages`](Self::stages) and [`slots`](Self::slots) must return the same slices on every call. The number
+/// of slots is a power of two, and each slot holds an event as long as `self` lives. Only the current owner
+/// of a slot accesses it.
 pub unsafe trait Memory: AnyMemory {
     /// The type of the events.
     type Event;
@@ -62,7 +62,7 @@ pub unsafe trait Memory: AnyMemory {
     /// The ring.
     fn slots(&self) -> &[UnsafeCell<Self::Event>];
 
-    /// What threads share besides the hot words.
+    /// The state that threads share off the hot path.
     fn cold(&self) -> &Cold;
 
     /// True if waiting threads may park, where their types allow it. This is a constant, except for pipelines
@@ -84,13 +84,15 @@ pub unsafe trait Memory: AnyMemory {
         let _ = word;
     }
 
-    /// Releases the poller with this word, whose last progress is `last`. It reads no more events, and holds
-    /// nobody back from here on.
+    /// Releases the poller with this word, whose last progress is `last`. From now on the poller reads no
+    /// events, and blocks no stage or producer.
     fn release(&self, word: usize, last: i64) {
         let words = self.stage(word);
-        // Relaxed: the store of the end, which comes next, publishes this to readers that see the end.
+        // Relaxed: the end flag is stored next, and that store makes this value visible to readers that see
+        // the flag.
         words.cold.released.store(true, Ordering::Relaxed);
-        // The end has no other flags: from here on, downstream stages check for holes themselves.
+        // The end flag is stored without other flags, because downstream stages now check for holes
+        // themselves.
         self.end_stage(word, progress::count(last));
     }
 
@@ -105,8 +107,8 @@ pub unsafe trait Memory: AnyMemory {
     #[inline(always)]
     fn slot(&self, index: usize) -> *mut Self::Event {
         let slots = self.slots();
-        // SAFETY: the masked index is below the number of slots, a power of two. The pointer is derived from
-        // one to the whole ring, as callers make slices from it.
+        // SAFETY: the masked index is below the number of slots, which is a power of two. The pointer is
+        // derived from a pointer to the whole ring, because callers create slices from it.
         UnsafeCell::raw_get(unsafe { slots.as_ptr().add(index & (slots.len() - 1)) })
     }
 }
@@ -132,7 +134,7 @@ pub(crate) struct ColdWords {
     pub(crate) skipped: Tally,
     /// Identifies the thread that the stage runs on; 0 while there is none.
     pub(crate) thread: Mark,
-    /// Whether this was a poller that is dropped and holds nobody back.
+    /// Whether this stage was a poller that has been dropped, and no longer blocks other stages or producers.
     released: AtomicBool,
 }
 
@@ -153,7 +155,7 @@ impl ColdWords {
     }
 }
 
-/// What the threads of a process share besides the hot words.
+/// The state that the threads of a process share off the hot path.
 pub struct Cold {
     pub(crate) control: Control,
     /// The threads of this process that wait for the producers.
@@ -185,10 +187,10 @@ struct SharedPart<E, P, const N: usize, const S: usize> {
     ring: CachePadded<ManuallyDrop<[UnsafeCell<E>; N]>>,
 }
 
-// SAFETY: threads reach the events only through `slot`, and take turns by the progress words. That moves
-// events between threads, which needs `E: Send`; `new` takes a `Ring`, which exists only for such events.
-// Code that lets two threads read an event at the same time requires `E: Sync` itself. The rest consists of
-// atomics and locks.
+// SAFETY: threads access the events only through `slot`, and the progress words order those accesses. This
+// moves events between threads, which requires `E: Send`. `new` takes a `Ring` token, which exists only for
+// `Send` events. Code that lets two threads read an event at the same time requires `E: Sync` itself. The
+// other fields are atomics and locks.
 unsafe impl<E, P: Sync, const N: usize, const S: usize> Sync for RingMemory<E, P, N, S> {}
 
 // SAFETY: the memory owns its events, locks and atomics. They may move to another thread if `P` and `E` may,
@@ -234,7 +236,8 @@ unsafe impl<E, P: Publication, const N: usize, const S: usize> Memory for RingMe
 impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     const RING_IS_A_POWER_OF_TWO: () =
         assert!(N.is_power_of_two(), "the ring must have a power of two of slots: 1024, 4096, 1 << 16 …");
-    /// Pending claims, which may span more than a ring, must stay far below the flags of a word.
+    /// Pending claims may span more than one ring, and their count must stay far below the flag bits of a
+    /// progress word.
     const RING_IS_COUNTABLE: () = assert!(N <= 1 << 40, "the ring must have at most 1 << 40 slots");
 
     /// Creates the memory and fills its slots, first to last, by calling `event`. It is built in place,
@@ -255,8 +258,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
         let place = Arc::get_mut(&mut core).expect("nobody else has it yet").as_mut_ptr();
         pages.before_writing(place);
         // SAFETY: `place` is valid for writes of a whole `RingMemory`, and each part is written once. If
-        // `event` panics, `SharedPart::fill` drops the events made so far. Nothing else is written yet then,
-        // and the allocation is freed as uninitialised memory.
+        // `event` panics, `SharedPart::fill` drops the events created so far. Nothing else has been written
+        // at that point, and the allocation is freed as uninitialised memory.
         unsafe {
             SharedPart::fill(&raw mut (*place).shared, &mut event);
             Self::write_local(place, topology, None, |_| Marks::default());
@@ -467,9 +470,9 @@ impl<M: Memory> AnyMemory for M {
         let news = control.advance(State::Halted);
         self.head().halt();
         for stage in self.stages() {
-            // The stage itself may overwrite this flag, in which case it sees the halt in its upstream's
-            // word. Setting it here lets downstream stages see the halt sooner. Release: a producer that is
-            // rejected because of the flag sees the state that gives the reason.
+            // The stage itself may overwrite this flag. In that case the stage sees the halt in its
+            // upstream's word. Setting the flag here lets downstream stages see the halt sooner. Release: a
+            // producer that is rejected because of the flag also sees the state that holds the reason.
             stage.word.fetch_or(HALT, Ordering::Release);
         }
         wake_all(self);

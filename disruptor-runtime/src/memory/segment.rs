@@ -50,9 +50,10 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
         // never freed.
         let mut core = ManuallyDrop::new(Arc::<Self>::new_uninit());
         let place = Arc::get_mut(&mut core).expect("nobody else has it yet").as_mut_ptr();
-        // SAFETY: `place` is valid for writes of a whole `RingMemory`. The shared part fills whole pages, and
-        // the segment has as many. It is written here or, as the caller guarantees, by the process that made
-        // the segment. The marks live as long as the segment, which the memory keeps.
+        // SAFETY: `place` is valid for writes of a whole `RingMemory`. The shared part occupies whole pages,
+        // and the segment has the same number of pages. The shared part is written either here or, as the
+        // caller guarantees, by the process that created the segment. The marks live as long as the segment,
+        // and the memory keeps the segment alive.
         unsafe {
             let shared = &raw mut (*place).shared;
             segment.map(shared.cast(), Self::LAYOUT.bytes)?;
@@ -96,8 +97,8 @@ pub(crate) fn shared_failure(memory: &dyn AnyMemory) -> Option<Failure> {
     Some(Failure::on_thread(stage, sequence, thread, cause))
 }
 
-/// Returns the joined word of everything that the stage with this word waits for. The stage has handled
-/// everything below `next`.
+/// Combines the words that the stage with this word waits for into one progress word, and returns it. The
+/// stage has handled every event below `next`.
 pub(crate) fn passed_before(memory: &dyn AnyMemory, word: usize, next: Sequence) -> i64 {
     let before = memory.control().stage_list.directly_before(word);
     let words = before.iter().map(|&stage| {

@@ -1,10 +1,10 @@
 //! Aborted claims: no stage sees them, their slots are reused, and no thread waits for them.
 //!
-//! A writer that panics aborts its claim by the same calls. It has no model, because loom can't switch
-//! threads during a panic.
+//! A panic in a writer aborts its claim through the same calls. That case has no model, because loom can't
+//! switch threads during a panic.
 //!
-//! Bounds: two producers, one stage, a ring of two, and one aborted claim among three, so that the slot of
-//! the gap is reused.
+//! Bounds: two producers, one stage, a ring of two slots, and three claims. One claim is aborted, and its
+//! slot is reused.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -34,8 +34,8 @@ fn no_stage_sees_an_aborted_claim() {
     });
 }
 
-/// The slot of the gap becomes the second slot of a batch in the next round. A stage that finds the first
-/// event must also find the second.
+/// The slot of the gap becomes the second slot of a batch in the next lap. A stage that finds the batch's
+/// first event must also find the second.
 #[test]
 fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
     check(2, || {
@@ -71,7 +71,8 @@ fn stages_omit_a_gap_and_are_woken_by_it() {
     });
 }
 
-/// Dropping the producer aborts its leaked claim and wakes the stage, which may be parked there.
+/// Dropping the producer aborts its leaked claim and wakes the stage, which may be parked waiting for that
+/// claim.
 #[test]
 fn dropping_a_producer_ends_its_leaked_claim() {
     check(3, || {
@@ -93,8 +94,8 @@ fn until_handled<const STAGES: usize>(model: &Model<crate::publication::Multi<2>
     }
 }
 
-/// The event after the claim is handled as soon as the claim is aborted, although its producer does nothing
-/// more.
+/// The event that follows the claim is handled as soon as the claim is aborted, even though that event's
+/// producer takes no further action.
 #[test]
 fn a_stage_parked_at_a_claim_is_woken_by_its_abort() {
     check(2, || {

@@ -1,11 +1,11 @@
 //! Barriers with one upstream stage and with several, and producers with several gates.
 //!
-//! In each model one stage writes and others read, so a stage that runs too early, or doesn't see the writes,
-//! is a data race.
+//! In each model, one stage writes and the others read. If a stage runs too early, or doesn't see the writes,
+//! loom therefore reports a data race.
 //!
-//! Bounds: a ring of two, two events (three for the producer's gates), and as many stages as the shape needs.
-//! Longer chains only repeat the edge between two stages, and wider fan-ins only repeat the pair. Waits
-//! yield.
+//! Bounds: a ring of two slots, two events (three in the model of the producer's gates), and as many stages
+//! as the topology needs. Longer chains would only repeat the interaction between two stages, and wider
+//! fan-ins would only repeat the fan-in of two. The wait strategies yield.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head, Workers};
@@ -35,8 +35,8 @@ fn a_stage_sees_the_writes_of_the_stage_before_it() {
 }
 
 /// Two stages run in parallel, and the producer reuses a slot when both have handled it. This model allows no
-/// preemption: with one preemption the search takes minutes (`LOOM_MAX_PREEMPTIONS=1`), and a missing gate is
-/// found without any.
+/// preemption, because the search takes minutes with one preemption (`LOOM_MAX_PREEMPTIONS=1`). Loom finds a
+/// missing gate even without preemptions.
 #[test]
 fn the_producer_waits_for_both_of_its_gates() {
     check(0, || {

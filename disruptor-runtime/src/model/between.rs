@@ -1,9 +1,9 @@
-//! Multi-process pipelines: no wake-up is lost, even if the process that should send it dies, and recovery
-//! from a death preserves the order of accesses to each slot.
+//! Models of multi-process pipelines. They check that no wake-up is lost, even if the process that should
+//! send it dies. They also check that recovery from a crash preserves the order of accesses to each slot.
 //!
-//! Bounds: the same as in `blocking`. The model's memory pretends to be in a segment, so that its signals
-//! take the multi-process paths. The model's threads stand in for the processes. A lock stands in for the
-//! kernel's futex: a thread compares the count and goes to sleep while holding it.
+//! Bounds: the same as in `blocking`. The model's memory pretends to be in a segment, so that its signals use
+//! the multi-process code paths. The model's threads simulate the processes. A lock simulates the kernel's
+//! futex: a thread holds the lock while it compares the count and goes to sleep.
 
 use std::io;
 
@@ -18,11 +18,12 @@ use crate::stage::{event, ring};
 use crate::sync::{Arc, AtomicU64, Tally, thread};
 use crate::wait::{Blocking, Yielding};
 
-/// Leaves the pipeline's memory where it is.
+/// A mock segment that maps nothing over the pipeline's memory.
 #[derive(Debug, Default)]
 struct NoFile([AtomicU64; 2]);
 
-// SAFETY: there is one process, which has made the memory. The marks are new, and live as long as this.
+// SAFETY: there is only one process, and it created the memory. The marks are new, and live as long as this
+// value.
 unsafe impl Segment for NoFile {
     fn take_poller(&self, _: usize) -> bool {
         true
@@ -102,7 +103,8 @@ fn a_stage_wakes_the_stage_after_it() {
     });
 }
 
-/// The producer's process dies between the store of the cursor and the wake-up. Another process notices that.
+/// The producer's process dies after it stores the cursor, but before it sends the wake-up. Another process
+/// detects the crash.
 #[test]
 fn a_stage_goes_on_after_a_death() {
     check(3, || {
@@ -119,8 +121,8 @@ fn a_stage_goes_on_after_a_death() {
     });
 }
 
-/// A process dies with two claims, of which the later one is published. Another process takes over while a
-/// stage waits for the earlier one.
+/// A process dies after it has made two claims and published only the second. Another process takes over
+/// while a stage is waiting for the first claim.
 #[test]
 fn a_stage_omits_what_dead_producers_have_not_published() {
     check(2, || {
@@ -140,8 +142,8 @@ fn a_stage_omits_what_dead_producers_have_not_published() {
     });
 }
 
-/// The process of the first stage has died. A thread of another process passes the events on, and wakes the
-/// second stage.
+/// The process of the first stage has died. A thread of another process advances that stage past the events,
+/// and wakes the second stage.
 #[test]
 fn a_skipped_stage_passes_on_every_event() {
     check(2, || {

@@ -3,13 +3,15 @@
 //! The wait strategies park after their first failed poll, so only a wake-up lets them continue. After a lost
 //! wake-up a thread waits forever, which loom reports. Time doesn't pass in a model, so no wait times out.
 //!
-//! Bounds: a ring of two, two or three events, and each edge on which a thread can park: from producer to
-//! stage, from stage to stage, and from stage to producer. The protocol of an edge has one waking and one
-//! parking thread; a fan-in waits for its two words one after the other. `LiteBlocking` uses fences on both
-//! sides here, because a model can't contain the kernel's fence; `asymmetric` has a test of that.
+//! Bounds: a ring of two slots, and two or three events. The models cover each edge on which a thread can
+//! park: from producer to stage, from stage to stage, and from stage to producer. Each edge has one thread
+//! that parks and one that wakes it. A fan-in waits for its two words one after the other. In these models
+//! `LiteBlocking` uses fences on both sides, because loom can't model the kernel's fence. `asymmetric` has a
+//! test of the kernel's fence.
 //!
-//! A dozing stage relies on time: a publication that it misses is visible by the time it polls again. The
-//! models can't express that, so they have no case in which only time orders the publication and the poll.
+//! A dozing stage relies on timing: if it misses a publication, that publication is visible by the time the
+//! stage polls again. Loom can't express this guarantee. The models therefore omit the cases in which only
+//! elapsed time orders the publication before the poll.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -137,7 +139,7 @@ fn stage_that_dozes_handles_every_event() {
     });
 }
 
-/// Neither the stage that parks nor the claim that wakes it undoes a close.
+/// A close must not be undone, either by the stage that parks or by the claim that wakes the stage.
 #[test]
 fn close_outlasts_a_stage_that_dozes() {
     check(2, || {

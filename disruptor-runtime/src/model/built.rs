@@ -1,8 +1,8 @@
 //! Built pipelines: pollers that are dropped and stages that are added and removed while the pipeline runs.
 //!
-//! These models use the public interface. Bounds: a ring of two, three events, and two stages or pollers of
-//! which one leaves or is added; the start of the pipeline isn't searched. All waits park, so a wake-up that
-//! goes to the wrong place leaves a thread that waits forever.
+//! These models use the public interface. Bounds: a ring of two slots, three events, and two stages or
+//! pollers, one of which is removed or added. Loom doesn't explore the start of the pipeline. All wait
+//! strategies park, so a misdirected wake-up leaves a thread waiting forever.
 
 use std::time::Duration;
 
@@ -63,7 +63,8 @@ fn a_released_poller_does_not_hold_back_the_producer() {
     });
 }
 
-/// `behind` waits for `leaves`, which is dropped, and then for the producer.
+/// The poller `behind` waits for the poller `leaves`. After `leaves` is dropped, `behind` waits for the
+/// producer.
 #[test]
 fn a_poller_after_a_released_one_waits_for_the_producer() {
     check(2, || {
@@ -128,8 +129,8 @@ fn a_drain_ends_a_producers_wait_for_a_poller() {
     });
 }
 
-/// The stage is removed while the producer is parked, or about to park, until it moves. The producer's thread
-/// polls the other gate.
+/// The stage is removed while the producer is parked waiting for it, or is about to park. The producer's
+/// thread polls the other gate.
 #[test]
 fn a_removed_stage_does_not_hold_back_the_producer() {
     check(1, || {

@@ -1,11 +1,12 @@
 //! Pollers of declared pipelines that are dropped while the pipeline runs. The producers and the downstream
 //! stages, which have special barriers for this case, continue.
 //!
-//! Bounds: a ring of two, and one poller that handles at most one event before it is dropped, with a stage
-//! before, after or beside it. One producer has up to four events, two have up to five. Stages after the
-//! poller write, so they race with a poller that still reads. A poller after a poller would only repeat the
-//! edge between a poller and the stage before it. Waits yield where a model checks the order of accesses, and
-//! park where it checks wake-ups.
+//! Bounds: a ring of two slots, and one poller that handles at most one event before it is dropped. A stage
+//! runs upstream of the poller, downstream of it, or in parallel with it. A single producer publishes up to
+//! four events, and two producers publish up to five. Downstream stages write, so loom reports a race if the
+//! poller is still reading. A poller downstream of another poller would only repeat the edge between a poller
+//! and its upstream stage. The wait strategies yield in models that check the order of accesses, and park in
+//! models that check wake-ups.
 
 use std::time::Duration;
 
@@ -88,8 +89,8 @@ fn a_producer_parked_at_its_only_poller_wakes_when_that_is_dropped() {
     check(2, || nobody_else::<_, Blocking>(&parks()));
 }
 
-/// The stage beside the poller still holds back the producer. This model allows no preemption, because with
-/// one the search takes minutes.
+/// The stage that runs in parallel with the poller still gates the producer. This model allows no preemption,
+/// because the search takes minutes with one preemption.
 #[test]
 fn a_producer_waits_for_the_stage_beside_a_released_poller() {
     check(0, || {
@@ -106,7 +107,7 @@ fn a_producer_waits_for_the_stage_beside_a_released_poller() {
     });
 }
 
-/// Only the producers are left, and none may write to a slot that another one is still writing.
+/// Only the producers are left. No producer may write to a slot that another producer is still writing.
 #[test]
 fn producers_without_stages_do_not_write_to_the_same_slot() {
     check(2, || {
@@ -171,7 +172,8 @@ fn try_publish_succeeds_while_a_slot_is_free() {
     });
 }
 
-/// One producer holds a claim at which the other parks, and the poller is dropped at any time.
+/// One producer holds a claim, and the other producer parks waiting for that claim. The poller may be dropped
+/// at any time.
 #[test]
 fn a_producer_without_stages_waits_for_another_producers_claim() {
     check(3, || {
@@ -238,8 +240,8 @@ fn stages_after_a_released_poller_wait_for_the_stage_before_it() {
     });
 }
 
-/// The poller is a gate. After its release the producer waits for the stage before it. The model allows no
-/// preemption.
+/// The poller is a gate. After the poller is released, the producer waits for the poller's upstream stage.
+/// The model allows no preemption.
 #[test]
 fn a_producer_waits_for_the_stage_before_a_released_poller() {
     check(0, || {

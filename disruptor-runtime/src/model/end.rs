@@ -1,9 +1,10 @@
-//! The end of a pipeline drops the events in its ring, while producers publish, wait for a slot or write
-//! late, and a poller reads.
+//! The end of a pipeline drops the events in its ring. In these models, it does so while a poller reads, or
+//! while producers publish, wait for a slot, or finish a late write.
 //!
-//! Bounds: a ring of two, one stage or poller, one or two producers, and one thread that ends the pipeline.
-//! An event writes to its cell when it is dropped, so a drop concurrent with any other access is a data race.
-//! The models use fences where the real code waits until earlier stores are visible (`sync::seen_in_time`).
+//! Bounds: a ring of two slots, one stage or poller, one or two producers, and one thread that ends the
+//! pipeline. An event writes to its cell when it is dropped, so a drop concurrent with any other access is a
+//! data race. Where the real code waits for earlier stores to become visible, the models use a fence
+//! (`sync::seen_in_time`).
 
 use disruptor_topology::Topology;
 
@@ -71,8 +72,8 @@ impl<P: Publication + 'static> Ending<P> {
         })
     }
 
-    /// Starts a thread that drains the pipeline. A halt isn't possible here, because loom orders its flag and
-    /// the producer's store in a way that no processor does (docs/internals/models.md).
+    /// Starts a thread that drains the pipeline. This model can't use a halt, because loom orders the halt
+    /// flag and the producer's store in a way that no real CPU does (docs/internals/models.md).
     fn closer(&self) -> thread::JoinHandle<()> {
         let memory = Arc::clone(&self.memory);
         thread::spawn(move || memory.close())
@@ -83,8 +84,8 @@ impl<P: Publication + 'static> Ending<P> {
     }
 }
 
-/// Events may be published before, during or after the end. All are dropped while the producer is alive, and
-/// none is dropped twice.
+/// Events may be published before, during or after the end of the pipeline. Every event must be dropped
+/// exactly once, while the producer is still alive.
 #[test]
 fn events_of_a_single_producer_are_dropped_when_a_drain_ends_the_stage() {
     check(2, || {

@@ -1,8 +1,8 @@
 //! Failing stages: upstream stages handle everything, downstream stages stop where the stage failed, and
 //! producers get the reason.
 //!
-//! Bounds: a ring of two, two stages, and one or two producers that publish until the pipeline closes. Waits
-//! park, so an end that doesn't wake a thread is found.
+//! Bounds: a ring of two slots, two stages, and one or two producers that publish until the pipeline closes.
+//! The wait strategies park, so loom detects a shutdown that fails to wake a thread.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};

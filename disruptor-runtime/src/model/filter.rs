@@ -1,9 +1,10 @@
 //! Withheld events: downstream stages see all other events, but not these.
 //!
-//! Bounds: one producer, a filter, one or two downstream stages, a ring of two, and two events. The progress
-//! word for the first event's mark is seen before the second's, or together with it. With two downstream
-//! stages the filter runs on the producer's thread, because four yielding threads have too many
-//! interleavings. Waits yield, because fences would add an ordering that only the progress words may provide.
+//! Bounds: one producer, a filter, one or two downstream stages, a ring of two slots, and two events. A
+//! downstream stage sees the filter's progress either for one event at a time, or for both events at once.
+//! With two downstream stages, the filter runs on the producer's thread, because four yielding threads have
+//! too many interleavings. The wait strategies yield, because the fences used in parking would add an
+//! ordering that must come from the progress words alone.
 
 use super::{Event, Model, check, read, run_stage};
 use crate::barrier::{After, Head};
@@ -37,7 +38,8 @@ fn the_next_stage_does_not_see_withheld_events() {
     }
 }
 
-/// The last stage learns of the mark only from the progress word of the stage between them.
+/// The last stage doesn't read the filter's progress word. It learns of the mark only from the word of the
+/// middle stage.
 #[test]
 fn a_stage_after_the_next_one_does_not_see_withheld_events() {
     check(1, || {

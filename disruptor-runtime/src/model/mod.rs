@@ -6,8 +6,9 @@
 //! start of a pipeline, where threads rendezvous before the first event, isn't explored. Each model states
 //! its bounds; `docs/internals/models.md` lists the bounds that all models share.
 //!
-//! The events are loom cells. A model fails if two threads access a slot without an ordering between them, or
-//! if a thread waits forever. A stage catches panics, including loom's; [`Model::ends_well`] detects them.
+//! The events are loom cells. A model fails if two threads access a slot without an ordering between the
+//! accesses, or if a thread waits forever. A stage catches panics, including loom's, so the models call
+//! [`Model::ends_well`] to detect those panics.
 
 mod abort;
 mod barriers;
@@ -41,7 +42,7 @@ use crate::stage::{At, ByMut, ByRef, HandleMut, Handler, Stage, event, given, ri
 use crate::sync::{Arc, Ordering, Tally, thread};
 use crate::wait::{Wait, Waiters, Yielding};
 
-/// The number of slots in every ring, the smallest with which a batch can wrap.
+/// The number of slots in every model's ring. This is the smallest size at which a batch can wrap around.
 const RING: usize = 2;
 
 /// Runs a model in every interleaving of its threads with at most this many preemptions (switches away from a
@@ -94,7 +95,8 @@ const fn row(name: &'static str, after: &'static [usize]) -> StageRow {
     StageRow { name, after, gates: false, access: &[], workers: 1 }
 }
 
-/// The models use only the names, and which stages may withhold events from which others.
+/// The models use only two things from this topology: the names of the stages, and which stages may withhold
+/// events from which other stages.
 static STAGES: Topology = Topology {
     name: "",
     ring: RING,
@@ -118,7 +120,8 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
     fn new() -> Self {
         let ring = ring(event::<Event>());
         let memory = RingMemory::new(ring, &self::STAGES, Event::default, &mut HugePages::new(false));
-        // Keeps the end of the last stage from dropping the events. Only the models in `end` check that.
+        // Prevents the events from being dropped when the last stage ends. Only the models in `end` test that
+        // behaviour.
         memory.control().end.enter();
         Self(memory)
     }

@@ -1,8 +1,8 @@
 //! Several producers: claim, publish, wrap around.
 //!
-//! Bounds: two producers, a stage, a ring of two and three events. With two producers, claims can overlap and
-//! one can be published before the other; the third event reuses a slot. Two models have other bounds. Waits
-//! yield.
+//! Bounds: two producers, one stage, a ring of two slots, and three events. With two producers, claims can
+//! overlap and can be published out of order. The third event reuses a slot. Two of the models have different
+//! bounds. The wait strategies yield.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -73,8 +73,8 @@ fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     });
 }
 
-/// The first stage stops in the middle of a batch, where no slot has a stamp of its own. The next stage
-/// begins there and must find the rest of the batch and its contents.
+/// The first stage stops in the middle of a batch, at a slot that has no stamp of its own. The next stage
+/// starts at that slot, and must find the rest of the batch and see its contents.
 #[test]
 fn a_stage_that_begins_in_the_middle_of_a_batch_finds_the_rest() {
     check(3, || {

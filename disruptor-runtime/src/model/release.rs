@@ -1,8 +1,8 @@
 //! Early release: a handler releases part of its batch, and downstream stages or the producer use those slots
 //! before the batch ends.
 //!
-//! Bounds: a ring of two, three events, and one stage that releases every event at once, followed by the
-//! producer or by a stage that writes.
+//! Bounds: a ring of two slots, three events, and one stage that releases every event immediately. Either the
+//! producer or a writing stage waits for that stage.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};

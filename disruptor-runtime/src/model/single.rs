@@ -1,8 +1,9 @@
 //! One producer: claim, publish, wrap around.
 //!
-//! Bounds: two threads, a ring of two and four events. Both slots are reused while the stage may be at any
-//! event: once after the producer has read the gates, and once based on its cached limit. A fifth event would
-//! repeat the third. Waits yield, so that only the progress words provide ordering.
+//! Bounds: two threads, a ring of two slots, and four events. Both slots are reused, and the stage may be at
+//! any event when that happens. The producer reuses one slot after reading the gates, and the other slot
+//! based on its cached limit. A fifth event would behave like the third. The wait strategies yield, so that
+//! only the progress words provide ordering.
 
 use super::{Model, check, read};
 use crate::Batch;
@@ -63,8 +64,8 @@ fn try_publish_succeeds_once_the_stage_has_freed_a_slot() {
     });
 }
 
-/// The first two events are claimed together and published one by one. The others are claimed alone, because
-/// the ring has no room for two more.
+/// The first two events are claimed together and published one by one. Each remaining event is claimed
+/// separately, because the ring has no room for two more.
 #[test]
 fn publish_each_loses_no_event_with_a_room_check_per_two_events() {
     each_by::<2>();
@@ -89,8 +90,8 @@ fn each_by<const STRETCH: usize>() {
     });
 }
 
-/// The first two batches, of one event each, are claimed together and published one by one. The others are
-/// claimed alone.
+/// The first two batches, of one event each, are claimed together and published one by one. Each remaining
+/// batch is claimed separately.
 #[test]
 fn publish_batches_loses_no_event_with_a_room_check_per_two_batches() {
     batches_by::<2>();

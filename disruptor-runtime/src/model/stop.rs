@@ -1,8 +1,8 @@
 //! Drains and halts from another thread, while a producer publishes, waits for a slot or does nothing.
 //!
-//! Bounds: a ring of two, one producer (two if their claims matter), one stage, up to three events, and one
-//! thread that ends the pipeline. Waits park, so an end that doesn't wake a thread is found, except where
-//! only the order of accesses matters.
+//! Bounds: a ring of two slots, one producer (two in models that test their claims), one stage, up to three
+//! events, and one thread that ends the pipeline. The wait strategies park, so that loom detects a shutdown
+//! that fails to wake a thread. Models that check only the order of accesses don't park.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};
@@ -48,8 +48,8 @@ fn a_drain_ends_the_wait_of_a_producer() {
         assert!(model.0.head().is_closed());
         assert!(producer.publish(|event| event.set(4)).is_err());
         let seen = read(stage);
-        // Events that are published during the close may come after the end, if the producer's stores weren't
-        // visible yet.
+        // An event that is published during the close may fall after the end of the stream, if the producer's
+        // stores weren't visible yet.
         assert!(published.starts_with(&seen), "{seen:?} {published:?}");
         model.ends_well();
     });

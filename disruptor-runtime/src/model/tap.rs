@@ -1,7 +1,8 @@
-//! Taps and observers: no copied event is torn, none is missed unnoticed, and no wake-up is lost.
+//! Models of taps and observers. They check that no copied event is torn, that an observer detects every
+//! event it has missed, and that no wake-up is lost.
 //!
-//! Bounds: one observer, two slots, and at most four copies of one word. The tap never times out, and its
-//! process doesn't die; tests with real processes cover both cases.
+//! Bounds: one observer, two slots, and at most four copied events of one word each. The tap never times out,
+//! and its process doesn't die. Tests with real processes cover timeouts and crashes.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl Tap {
         self.words.wake();
     }
 
-    /// Reads up to the event before `end`, and sleeps while there is none. Returns the sequence of each
-    /// event, and how many were missed before it.
+    /// Reads the events below `end`, and sleeps while no event is available. For each event, returns its
+    /// sequence and the number of events missed before it.
     fn read(&self, mut reader: TapReader, end: Sequence) -> Vec<(Sequence, u64)> {
         let (mut seen, mut event) = (Vec::new(), [0]);
         while seen.last().is_none_or(|(sequence, _)| sequence + 1 < end) {

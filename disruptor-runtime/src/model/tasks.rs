@@ -1,7 +1,7 @@
-//! Tasks that wait for a progress word: their wakers are called.
+//! Checks that a task is woken when the progress word that it waits for advances.
 //!
-//! Bounds: a ring of two, three events, one task that publishes, and one stage. The executor is a thread that
-//! parks until its waker is called, and never polls before that.
+//! Bounds: a ring of two slots, three events, one task that publishes, and one stage. The executor is a
+//! thread that parks until the task's waker is called. It never polls the task again without a wake-up.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Wake, Waker};

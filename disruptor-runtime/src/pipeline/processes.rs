@@ -129,8 +129,9 @@ where
         self.elsewhere.clone()
     }
 
-    /// Compares this process's waits and threads with those noted in the segment. Returns the first
-    /// difference, as a line for the segment and a line for this process.
+    /// Compares this process's wait strategies and threads with those recorded in the segment. Returns the
+    /// first difference as two lines of text: one describes the segment, and the other describes this
+    /// process.
     pub fn difference(&self) -> Option<(String, String)> {
         let notes = Notes::of(&*self.memory);
         self.roles.iter().find_map(|(word, here)| {
@@ -161,7 +162,8 @@ where
     /// No process runs the stage. `repair` touches only the fields that the stage writes.
     pub unsafe fn repair(&mut self, word: usize, repair: &mut dyn FnMut(*mut E, *const E)) {
         let memory = &*self.memory;
-        // Relaxed: nobody writes the word now. Its last writer has died, and the file's lock orders that.
+        // Relaxed: no thread writes the word now. The process that last wrote it has died, and the file lock
+        // orders that write before this load.
         let next = progress::count(memory.stage(word).word.load(Ordering::Relaxed));
         let fresh = (self.event)();
         for sequence in next..progress::count(passed_before(memory, word, next)) {
@@ -216,8 +218,8 @@ fn start<M: Memory + 'static, H>(
     plan: RunPlan,
 ) -> Result<Running<H>, SpawnError> {
     memory.control().join();
-    // The previous process may have died unnoticed, between advancing a word and waking its readers, and
-    // `take_over` wakes nobody.
+    // The previous process may have died undetected after it advanced a word, but before it woke the word's
+    // readers. `take_over` doesn't wake them either.
     memory.signals(&mut |signal| signal.wake_anyway());
     // A join also waits for the stages of other processes.
     elsewhere.iter().for_each(|word| memory.control().started(*word));

@@ -7,8 +7,9 @@ use super::machine::{Core, Machine};
 pub(crate) struct Choice {
     /// One core for each thread to pin, as long as there are enough.
     pub(crate) cores: Vec<usize>,
-    /// Where the other threads may run: the free cores without the producer's, or all usable ones if none is
-    /// free. Isolated cores are left out, as the scheduler doesn't balance threads there.
+    /// The cores on which the unpinned threads may run. These are the free cores except the producer's, or
+    /// all usable cores if no core is free. Isolated cores are excluded, because the scheduler doesn't
+    /// balance threads across them.
     pub(crate) shared: Vec<usize>,
 }
 
@@ -156,7 +157,7 @@ mod tests {
         let laptop = laptop();
         let chosen = choose(&laptop, &[0, 1, 2, 5], &[2], Some(0), 9);
         assert_eq!(chosen, Choice { cores: vec![1, 5], shared: vec![0, 1, 2, 5] });
-        // The sibling of a taken core is worse than a whole core.
+        // A hardware thread whose sibling is taken ranks below an unused physical core.
         assert_eq!(choose(&laptop, &all(&laptop), &[1], Some(0), 3).cores, [2, 3, 5]);
         let alone = choose(&laptop, &[0], &[], Some(0), 2);
         assert_eq!(alone, Choice { cores: vec![], shared: vec![0] });

@@ -11,8 +11,8 @@ const SYS: &str = "/sys";
 
 /// Returns the online cores, whether or not this process may use them.
 ///
-/// Reads `/sys`, because the affinity of the calling thread shows only the cores that this thread may use.
-/// For a pinned thread that is a single one.
+/// Reads `/sys`, because the calling thread's affinity mask shows only the cores that this thread may use.
+/// The mask of a pinned thread has only one core.
 pub(crate) fn cores() -> Vec<usize> {
     online(Path::new(SYS)).unwrap_or_else(|| {
         core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|core| core.id).collect()

@@ -87,8 +87,9 @@ impl ThreadPlace {
         Ok(self)
     }
 
-    /// Chooses cores for all threads that have none, as [`Pipeline::auto_cores`](crate::Pipeline::auto_cores)
-    /// does. If there are too few, the last threads share the others.
+    /// Chooses cores for all threads that have no core, as
+    /// [`Pipeline::auto_cores`](crate::Pipeline::auto_cores) does. If there are too few cores, the last
+    /// threads stay unpinned and share cores.
     pub fn choose_cores(places: &mut [Self]) {
         let mut threads: Vec<_> = places.iter_mut().map(|place| ("", &mut place.0)).collect();
         choose_cores(&mut threads, &mut Vec::new());

@@ -38,9 +38,9 @@ impl Allowed {
         Self { mask: mask(), reachable, quota }
     }
 
-    /// Returns the cores that can be assigned to threads: the cores in the calling thread's mask, and
-    /// isolated cores, which are in a thread's mask only on request. If the mask has a single core, the
-    /// calling thread is probably pinned, and its mask is ignored.
+    /// Returns the cores that can be assigned to threads: the cores in the calling thread's mask, plus the
+    /// isolated cores. A mask contains isolated cores only if they were requested explicitly. If the mask has
+    /// a single core, the calling thread is probably pinned, and its mask is ignored.
     pub(crate) fn usable(&self, machine: &Machine) -> Vec<usize> {
         let reachable = |core: &usize| self.reachable.as_ref().is_none_or(|cores| cores.contains(core));
         let mask = self.mask.as_ref().filter(|mask| mask.len() > 1);

@@ -40,11 +40,13 @@ use crate::wait::{self, Idle, Wait, Wake, next_poll};
 /// A stage that runs when you call [`poll`](Self::poll). Like any stage, it gates the producers or its
 /// downstream stages.
 ///
-/// It only reads events. When a call returns, exactly the events that its closure has handled count as
-/// handled: if the closure stops, fails or panics in the middle of a batch, the rest is redelivered.
+/// A poller only reads events. When a call returns, only the events that the closure has handled count as
+/// handled. If the closure stops, fails or panics in the middle of a batch, the rest of the batch is
+/// redelivered.
 ///
-/// The [`OnDrop`] of its declaration determines what happens when it is dropped. Until then the pipeline
-/// waits for it, even if nobody polls; neither a join nor a drain polls it. It can't delay a halt.
+/// The [`OnDrop`] in the poller's declaration determines what happens when the poller is dropped. Until then,
+/// the pipeline waits for the poller, even if no thread polls it. Neither a join nor a drain polls it for
+/// you. A poller can't delay a halt.
 ///
 /// A declaration has one poller for each stage with the option `poll`, and
 /// [`spawn_with_pollers`](crate::Pipeline::spawn_with_pollers) returns them. For a builder's pollers, see
@@ -68,11 +70,12 @@ type Handle<'h, Part> = dyn FnMut(&Part, Sequence, bool) -> Result<ControlFlow<(
 /// What a pipeline does when one of its pollers is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnDrop {
-    /// The pipeline continues without the poller, which no longer holds anything back. Its downstream stages
-    /// wait for its upstream stages instead, and also receive the events that it hasn't handled.
+    /// The pipeline continues without the poller, which no longer gates any stage or producer. The poller's
+    /// downstream stages wait for its upstream stages instead. They also receive the events that the poller
+    /// hasn't handled.
     Release,
-    /// The pipeline ends, as when a stage fails: it accepts no more events, upstream stages handle everything
-    /// that is published, and downstream stages handle what the poller has handled.
+    /// The pipeline ends as it does when a stage fails, and accepts no more events. Upstream stages handle
+    /// every published event. Downstream stages handle only the events that the poller has handled.
     End,
 }
 
@@ -80,8 +83,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     /// Creates a poller that resumes at the position in its progress word.
     ///
     /// # Safety
-    /// No one else writes to the word. What `barrier` lets through may be read, as far as `view` shows it,
-    /// until the word has passed it.
+    /// No other code may write to the word. For each event that `barrier` lets through, the part that `view`
+    /// selects must be safe to read until the word has advanced past that event.
     pub(crate) unsafe fn new(
         memory: Arc<M>,
         word: usize,
@@ -264,13 +267,15 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         };
         let mut handled = 0;
         let mut commit = Commit::begin(self, begun, gaps);
-        // Not `..=`: its flag costs more than adding up an event.
+        // Avoids `..=`, because checking an inclusive range's flag costs more than a handler that only sums
+        // the events.
         for sequence in begun..last + 1 {
             if is_event(commit.poller, sequence) {
                 let slot = commit.poller.memory.slot(sequence as usize);
-                // SAFETY: the barrier has let the event through, and the poller's own word still says
-                // `begun`, so nobody writes to what the poller is declared to read. If others read it at the
-                // same time, it is `Sync`. The closure can't keep the reference.
+                // SAFETY: the barrier has let the event through, and the poller's own word still holds
+                // `begun`. No thread therefore writes to the part that the poller is declared to read. If
+                // other threads read that part at the same time, it is `Sync`. The closure can't keep the
+                // reference.
                 let flow = handle(unsafe { &*commit.poller.view.part(slot) }, sequence, sequence == last);
                 match flow.into_flow() {
                     Err(error) => {

@@ -23,8 +23,9 @@ pub enum Poll {
 /// Why a poll has ended early.
 #[derive(Debug, Error)]
 pub enum PollError {
-    /// No more events will arrive: the poller has handled its whole stream, or the pipeline was halted. The
-    /// [`Closed`] gives the reason: a failure, a halt, or neither if the stream has simply ended.
+    /// No more events will arrive, because the poller has handled its whole stream or the pipeline was
+    /// halted. The [`Closed`] tells you whether the cause was a failure, a halt, or the normal end of the
+    /// stream.
     #[error(transparent)]
     Closed(#[from] Closed),
     /// The pipeline sends no wake-ups, so a task that waits for events would sleep forever.

@@ -13,9 +13,9 @@ use crate::signal::WaiterId;
 use crate::wait::{Wait, may_be_missed, must_not_park};
 
 impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
-    /// Like [`poll`](Self::poll), for async tasks: while there are no events the task sleeps, and it is woken
-    /// when events are published or released by upstream stages. It works with any executor. Needs the
-    /// feature `async`.
+    /// Like [`poll`](Self::poll), for async tasks. The task sleeps while there are no events, and is woken
+    /// when events are published or released by upstream stages. This works with any executor, and requires
+    /// the `async` feature.
     ///
     /// A declared poller gets wake-ups if its wait strategy blocks (`wait: Blocking`). A builder's poller
     /// gets them if any stage of the pipeline, the poller itself or the producer was built with a blocking

@@ -48,8 +48,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         }
     }
 
-    /// Rests if that speeds up a dense stream. Call it after each poll that handled `events` events and left
-    /// none. `at_once` is true if the previous poll also handled events.
+    /// Pauses briefly if that speeds up a dense stream. Call this after each poll that handled all available
+    /// events, and pass their number as `events`. `at_once` is true if the previous poll also handled events.
     #[doc(hidden)]
     pub fn rest(&self, rests: &mut Rests, events: usize, at_once: bool) {
         let (next, counters) = (self.place.next, &self.memory.stage(self.word).counters);

@@ -15,16 +15,16 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     /// Polls each of these pollers in turn, and returns their total number of events. If there are no events,
     /// waits for up to `limit`, using the first poller's wait strategy.
     ///
-    /// With one pipeline per producer and one thread that polls them all, producers don't contend for claims.
-    /// Each producer's events arrive in order; there is no order between producers. `handle` is called as in
-    /// each poller's [`poll`](Self::poll), so `end_of_batch` marks the last event of one poller. If `handle`
-    /// needs to know an event's producer, the event must carry that information. Nothing wakes this thread:
-    /// instead of parking, it sleeps for a sixteenth of the time since the last event, but for at least 50 µs
-    /// and at most 2 ms.
+    /// If each producer has its own pipeline and one thread polls all pipelines, the producers don't contend
+    /// for claims. Each producer's events arrive in order, but there is no order between producers. `handle`
+    /// is called as in each poller's [`poll`](Self::poll), so `end_of_batch` marks the last event of one
+    /// poller. If `handle` needs to know an event's producer, the event must carry that information. This
+    /// thread receives no wake-ups, so it sleeps instead of parking. Each sleep lasts one sixteenth of the
+    /// time since the last event, with a minimum of 50 µs and a maximum of 2 ms.
     ///
     /// The pollers are polled in the same order each time. If `handle` stops or fails, the remaining pollers
-    /// are skipped. If that happens often, call `pollers.rotate_left(1)` between the calls, so that none is
-    /// starved.
+    /// are skipped. If that happens often, call `pollers.rotate_left(1)` between the calls, so that no poller
+    /// is starved.
     ///
     /// ```
     /// use std::time::Duration;

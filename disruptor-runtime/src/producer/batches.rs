@@ -13,8 +13,8 @@ use crate::publication::Publication;
 /// equally fast (docs/operating/tuning.md).
 const BATCHES_PER_CHECK: usize = 16;
 
-/// The ring must hold this many such claims. Otherwise the producer checks for each batch, for the reason
-/// given at `MIN_RING` in `each.rs`.
+/// The ring must have room for this many groups of `BATCHES_PER_CHECK` batches. In a smaller ring, the
+/// producer checks for room before every batch, for the reason given at `MIN_RING` in `each.rs`.
 const CHECKS_PER_RING: usize = 8;
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -23,9 +23,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// `count` may exceed the ring; while the ring is full this waits, as
     /// [`publish_batch`](Self::publish_batch) does.
     ///
-    /// It is equivalent to a loop over `publish_batch`. With one producer and a ring that holds 128 batches
-    /// it takes fewer instructions: it checks for room once per sixteen batches, if their slots are free and
-    /// contiguous.
+    /// This method is equivalent to a loop over `publish_batch`, but needs fewer instructions if there is one
+    /// producer and the ring holds at least 128 batches. In that case it checks for room only once per
+    /// sixteen batches, provided that their slots are free and contiguous.
     ///
     /// ```
     /// # use disruptor_runtime::{BatchError, Publisher};
@@ -38,13 +38,14 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if a batch is larger than the ring, in which case `write` is never called.
-    /// [`BatchError::Closed`] once the pipeline accepts no more events; `write` isn't called for the rest. A
-    /// single producer may notice a close up to sixteen batches late: what it publishes meanwhile may never
-    /// be handled, and if those were the last batches, this returns `Ok`. A `count` of 0 always succeeds.
+    /// [`BatchError::Closed`] once the pipeline accepts no more events, in which case `write` isn't called
+    /// for the remaining batches. A single producer may detect a close up to sixteen batches late. The
+    /// batches that it publishes in the meantime may never be handled. If they were the last batches, this
+    /// method returns `Ok`. A `count` of 0 always succeeds.
     ///
     /// # Panics
-    /// If `size` is 0, or if `write` panics: its batch isn't published, earlier ones are, and the producer
-    /// stays usable.
+    /// If `size` is 0, or if `write` panics. After a panic in `write`, the current batch isn't published,
+    /// earlier batches remain published, and the producer is still usable.
     #[inline]
     pub fn publish_batches(
         &mut self,
