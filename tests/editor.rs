@@ -1,5 +1,5 @@
-//! The macro's expansion for editors has the types that editors need to complete code and to report only real
-//! errors. This file only has to compile.
+//! Checks that the macro's expansion for editors has the right types, so that completion works and no false
+//! errors appear. This file only has to compile.
 #![allow(unused, clippy::all)]
 
 use disruptor_pipeline::__private::declare_for_editor;

@@ -56,8 +56,8 @@ fn counters_include_events_batches_and_batch_sizes() {
     });
 }
 
-/// If no handler sees the end of a batch, a stage divides long batches, so that downstream stages can begin
-/// earlier. If a handler on its thread does, all available events are one batch.
+/// If no handler takes the end-of-batch flag, a stage splits long batches so that downstream stages can start
+/// earlier. If any handler on the stage's thread takes the flag, all available events form one batch.
 #[test]
 fn long_batches_are_divided_if_no_handler_sees_their_end() {
     macro_rules! sizes_of_5000 {

@@ -46,7 +46,8 @@ fn refuse_membarrier() -> bool {
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_TSYNC);
-    // SAFETY: the first call takes numbers. The second one reads the program, which lives until it returns.
+    // SAFETY: the first call takes only integers. The second call reads the filter program, which outlives
+    // the call.
     unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
             && libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) == 0
@@ -59,8 +60,8 @@ fn membarrier(command: libc::c_int) -> libc::c_long {
     unsafe { libc::syscall(libc::SYS_membarrier, command, 0, 0) }
 }
 
-/// Registration takes milliseconds if there are several threads, so it must not happen in the first park,
-/// which holds a lock that producers need.
+/// Registering for `membarrier` takes milliseconds in a multi-threaded process. It must not happen when a
+/// stage first parks, because the stage then holds a lock that producers need.
 fn check_registration_at_start() {
     let kinds = membarrier(libc::MEMBARRIER_CMD_QUERY);
     if kinds & libc::c_long::from(libc::MEMBARRIER_CMD_PRIVATE_EXPEDITED) == 0 || kinds < 0 {

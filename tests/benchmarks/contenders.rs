@@ -22,8 +22,8 @@ const PRODUCERS: [(&str, &str); 4] = [
 
 /// In the benchmark `counters` of disruptor-rs, one side publishes in batches and the other event by event.
 ///
-/// With that defect a contender would have its own batch size or number of producers, or its own loop in
-/// `burst`.
+/// If these benchmarks had that defect, a contender would have its own batch size, number of producers, or
+/// loop in `burst`.
 #[test]
 fn all_contenders_use_the_same_batches_and_producers() {
     for constant in ["const PRODUCERS: i64 = 3;", "const BATCH: i64 = 10;"] {

@@ -1,5 +1,5 @@
-//! Counted instructions: the figures derived from the counts, the tolerance of the baseline, and the table in
-//! the documentation.
+//! Tests the instruction counts: the derived metrics, the baseline's tolerance, and the table in the
+//! documentation.
 
 /// Includes modules of the counting package, which isn't part of the workspace. These modules don't need
 /// valgrind.

@@ -27,7 +27,7 @@ fn start_with_one_stage(
     (producer, running, stages)
 }
 
-/// `slow` was built to gate only `behind`. When `behind` is removed, `slow` must gate the producer.
+/// At build time, only `behind` waits for `slow`. When `behind` is removed, `slow` must gate the producer.
 #[test]
 fn a_stage_gates_the_producer_after_its_later_stage_was_removed() {
     within("before a removed stage", || {
@@ -121,8 +121,8 @@ fn removed_stages_free_their_progress_words_and_gate_nothing() {
             for value in 0..10 {
                 producer.publish(|event| *event = round * 10 + value).expect("nothing fails");
             }
-            // In every third round the stage has handled everything and parks; in the others it is removed
-            // while it works.
+            // In every third round, the stage is removed after it has caught up and parked. In the other
+            // rounds it is removed while busy.
             if round % 3 == 0 {
                 let monitor = running.monitor();
                 until("the stage has handled everything", || {

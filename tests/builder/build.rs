@@ -29,8 +29,8 @@ impl ProgressBoard {
         Arc::clone(&cursors[cursors.len() - 1].1)
     }
 
-    /// Creates a stage that asserts that each event is the next one, has the published value, and was handled
-    /// by the stages before it.
+    /// Creates a stage that checks each event: it must be next in sequence, have the published value, and
+    /// have been handled by all upstream stages.
     fn stage(&self, name: &str, after: &[&str]) -> Stage<i64> {
         let own = self.cursor(name);
         let before: Vec<_> = after.iter().map(|name| (name.to_string(), self.cursor(name))).collect();
@@ -277,8 +277,8 @@ fn a_built_pipeline_reports_a_failure_like_a_declared_one() {
         let failure: Failure = ended.expect_err("a stage has failed");
         assert_eq!(failure.to_string(), "stage `check` failed at sequence 3: limit exceeded");
         assert_eq!(failure.thread(), "check");
-        // `check` passes on whole batches only, so `book` has handled none of them or all before the failing
-        // batch.
+        // `check` releases only complete batches, so `book` has handled either no events or all events before
+        // the failing batch.
         assert!([0, 3, 9].contains(&handlers.take::<Sum>("book").expect("it is there").0));
     });
 }

@@ -1,5 +1,5 @@
-//! Stages and pollers that are added and removed at random while events flow. A record outside the ring shows
-//! whether each saw the right events.
+//! Stages and pollers are added and removed at random while events flow. A log outside the ring shows whether
+//! they all saw the right events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -10,7 +10,7 @@ use disruptor_pipeline::dynamic::{AddError, OnDrop, PollError, Publication, Remo
 use disruptor_pipeline::wait::{Blocking, Yielding};
 use disruptor_pipeline::{Builder, Handler, HandlerResult, Sequence};
 
-/// An event with its producer, its number there, and a checksum that reveals torn events.
+/// An event with its producer's ID, a per-producer counter, and a checksum that reveals torn events.
 #[derive(Clone, Copy, Default)]
 struct Event {
     producer: usize,

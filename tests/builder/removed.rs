@@ -30,8 +30,8 @@ fn start_with_stages(
     (producer, running, stages)
 }
 
-/// Several threads remove the same stage. The successful one adds another stage at once, which reuses the
-/// progress word; the other threads must not wait for that stage.
+/// Several threads remove the same stage. The thread that succeeds immediately adds a new stage, which reuses
+/// the progress word. The other threads must not wait for the new stage.
 #[test]
 fn a_removal_does_not_wait_for_a_stage_that_replaced_the_removed_one() {
     const THREADS: usize = 6;
@@ -64,7 +64,7 @@ fn a_removal_does_not_wait_for_a_stage_that_replaced_the_removed_one() {
     running.join().expect("nothing fails");
 }
 
-/// Waits at one gate with its first event, and at another in `on_stop`.
+/// A handler that blocks at one gate on its first event, and at a second gate in `on_stop`.
 struct GatedEventAndStop {
     event: Gate,
     stop: Gate,
@@ -125,8 +125,8 @@ impl Drop for RemovesItselfOnDrop {
     }
 }
 
-/// A factory's handler is dropped on the thread of its stage, which hasn't ended yet, so the removal would
-/// wait for itself.
+/// A handler created by a factory is dropped on its stage's thread. Removing the stage from that destructor
+/// would make the thread wait for itself.
 #[test]
 fn removing_a_stage_from_the_drop_of_its_handler_is_an_error() {
     within("drop", || {
@@ -217,8 +217,8 @@ fn a_timed_removal_does_not_wait_for_thread_locals_of_the_stage() {
     });
 }
 
-/// An error policy that removes the stage `first` whenever it is cloned, which happens while its own stage
-/// starts.
+/// An error policy that removes the stage `first` whenever the policy is cloned. It is cloned while its own
+/// stage starts.
 struct RemovesFirstOnClone(Stages<u64>, Sender<Result<(), RemoveError>>);
 
 impl Clone for RemovesFirstOnClone {

@@ -1,5 +1,5 @@
-//! Stages that are replaced while several producers publish. A claim from before the new stage may still be
-//! open when the old stage leaves, and no producer may overwrite it.
+//! Stages are replaced while several producers publish. A claim made before the new stage was added may still
+//! be open when the old stage is removed. No producer may overwrite the claimed slot.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::channel;
@@ -38,7 +38,8 @@ fn start_with_four_slots(old: Stage<u64>) -> Started {
     (producer, running, pollers, stages)
 }
 
-/// Publishes numbers from `from` on until the ring is full. Returns how many fitted.
+/// Publishes consecutive numbers, starting at `from`, until the ring is full. Returns the number of events
+/// published.
 fn publish_until_full(producer: &mut DynamicProducer<u64, Many>, from: u64) -> u64 {
     let publishes = |value: &u64| match producer.try_publish(|event| *event = *value) {
         Ok(_) => true,
@@ -48,8 +49,8 @@ fn publish_until_full(producer: &mut DynamicProducer<u64, Many>, from: u64) -> u
     (from..from + 100).take_while(publishes).count() as u64
 }
 
-/// Adds a stage while a claim of the first slot is open, and lets `leave` remove the old one. The new stage
-/// must begin with the claim.
+/// Adds a stage while the first slot is claimed, and calls `leave` to remove the old stage. The new stage
+/// must start at the claimed sequence.
 fn replace_during_a_claim(old: Stage<u64>, leave: impl FnOnce(&Stages<u64, Many>, Pollers<u64, Many>)) {
     let (mut one, running, pollers, stages) = start_with_four_slots(old);
     let mut two = one.clone();
@@ -84,7 +85,7 @@ fn an_open_claim_is_not_overwritten_when_a_poller_is_replaced() {
     });
 }
 
-/// The second stage is added and the first new one removed before the claim is published.
+/// Before the claim is published, a second new stage is added and the first new stage is removed.
 #[test]
 fn an_open_claim_is_not_overwritten_when_stages_are_replaced_twice() {
     within("twice", || {
@@ -107,8 +108,8 @@ fn an_open_claim_is_not_overwritten_when_stages_are_replaced_twice() {
     });
 }
 
-/// Without any stage, an open claim holds back the producers that would overwrite it. Adding a stage must not
-/// end that.
+/// When there are no stages, an open claim blocks the producers that would overwrite its slot. They must stay
+/// blocked when a stage is added.
 #[test]
 fn an_open_claim_is_not_overwritten_when_the_first_stage_is_added() {
     within("none", || {
@@ -131,8 +132,8 @@ fn an_open_claim_is_not_overwritten_when_the_first_stage_is_added() {
     });
 }
 
-/// A producer waits for the slot of another producer's open claim, which no stage gates any more. Returns the
-/// result of its call.
+/// Makes a producer wait for a slot that another producer has claimed and that no stage gates any more.
+/// Returns the result of the waiting producer's call.
 fn publish_behind_a_claim(ends: impl FnOnce(&Running<Handlers>)) -> Result<Sequence, String> {
     let (mut one, running, _, stages) = start_with_four_slots(Stage::new("old", nothing));
     let mut two = one.clone();

@@ -5,8 +5,8 @@ use disruptor_pipeline::wait::{
     Yielding,
 };
 
-/// A wait strategy as one of a few types, because the compiler builds the whole pipeline for each type. The
-/// type says whether and how a stage parks; the rest is chosen at run time.
+/// Maps a wait strategy to one of a few types, because the compiler instantiates the whole pipeline for each
+/// type. The type determines whether and how a stage parks. All other behavior is chosen at run time.
 pub(crate) trait FewTypes {
     type Wait: Wait + Clone;
     fn into_few_types(self) -> Self::Wait;

@@ -34,7 +34,8 @@ pub(crate) fn cores(list: &str) -> Vec<usize> {
     list.trim().split(',').flat_map(range).collect()
 }
 
-/// Blocks the threads that pass it until the test opens it. The test can wait for the first thread to arrive.
+/// Blocks every thread that arrives until the test opens the gate. The test can wait for the first thread to
+/// arrive.
 #[derive(Clone, Default)]
 pub(crate) struct Gate(Arc<(Mutex<GateState>, Condvar)>);
 
@@ -76,15 +77,15 @@ macro_rules! with_ring_sizes {
     )*};
 }
 
-/// Generates a test for each wait strategy from macros that take one.
+/// Generates one test per wait strategy from macros that take a wait strategy.
 macro_rules! test_macros_with_each_wait {
     ($($scenario:ident)*) => {
         $(tests_for_each_wait!($scenario, call_macro);)*
     };
 }
 
-/// Generates a test for each wait strategy from functions that take one. [`FewTypes`] keeps the number of
-/// compiled copies small.
+/// Generates one test per wait strategy from functions that take a wait strategy. [`FewTypes`] limits the
+/// number of instantiations.
 macro_rules! test_functions_with_each_wait {
     ($($scenario:ident)*) => {
         $(tests_for_each_wait!($scenario, call_function);)*

@@ -1,4 +1,4 @@
-//! Named pipelines (`pub struct Orders;`), whose types can be written down.
+//! Named pipelines (`pub struct Orders;`), whose types can be named in user code.
 
 use crate::common::within;
 use disruptor_pipeline::{Handler, HandlerResult, Monitor, Sequence, SpawnError, disruptor};

@@ -1,5 +1,5 @@
-//! Defects that were found in other disruptors: a test for each that can show at run time. The compiler rules
-//! out the others (`tests/ui/soundness`).
+//! One test for each run-time defect found in other disruptor libraries. The compiler rules out the remaining
+//! defects (`tests/ui/soundness`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind, panic_any, resume_unwind};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn a_gap_does_not_stall_later_stages() {
                         resume_unwind(Box::new("half-way"));
                     }
                 };
-                // Each publishing method takes its turn.
+                // Rotate through the publishing methods.
                 let told = catch_unwind(AssertUnwindSafe(|| match value / 2 % 4 {
                     0 => drop(producer.publish(write)),
                     1 => drop(producer.publish_within(LONG, write)),
@@ -113,7 +113,7 @@ fn a_half_written_event_is_never_handled() {
                             }
                             pair.1 = value;
                         };
-                        // Each publishing method takes its turn.
+                        // Rotate through the publishing methods.
                         let _ = catch_unwind(AssertUnwindSafe(|| match value / 3 % 6 {
                             0 => drop(producer.publish(write)),
                             1 => drop(producer.publish_within(LONG, write)),
@@ -143,8 +143,8 @@ fn a_half_written_event_is_never_handled() {
     scenario!(multi);
 }
 
-/// In disruptor-rs, a dropped event poller still holds the producer back, and the ring fills forever. Here a
-/// halt ends the stage; `tests/pollers` has the same test for pollers.
+/// In disruptor-rs, a dropped event poller still gates the producer, and the ring stays full forever. This
+/// test stops a stage with a halt; `tests/pollers` has the same test for pollers.
 ///
 /// With that defect `publish` waits forever, or `try_publish` always returns `Full`.
 #[test]
@@ -253,11 +253,11 @@ impl Wait for CountedPolls {
     }
 }
 
-/// In LMAX Disruptor, only the cursor wakes blocking waits, so stages that wait for other stages spin.
-/// Another of its waits can lose a wake-up.
+/// In LMAX Disruptor, only the producer's cursor wakes a blocking wait strategy, so stages that wait for
+/// other stages spin. Another LMAX wait strategy can lose a wake-up.
 ///
-/// With the first defect `behind` polls far more often than there are events while `slow` works; with the
-/// second it never handles the last event.
+/// With the first defect, `behind` busy-polls while `slow` works. With the second defect, `behind` never
+/// handles the last event.
 #[test]
 fn a_blocking_stage_parks_while_it_waits_for_another_stage() {
     within("a blocking stage after a slow one", || {

@@ -1,5 +1,6 @@
-//! Failing stages and dropped parts, for each stage and each wait strategy: everybody learns which stage
-//! failed, where and why, the other stages handle all that they still can, and every thread ends.
+//! Tests stage failures and dropped handles, for each stage and wait strategy. Every caller must be told
+//! which stage failed, at which sequence and why. The other stages must handle all events still available to
+//! them, and every thread must exit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -98,9 +99,9 @@ impl StageScript {
     }
 }
 
-/// A diamond in a tiny ring with one of three kinds of batches. With `single_events` it is certain which
-/// slots a slow stage has freed. With `whole_batches` the handlers see the end of a batch, so no event counts
-/// as handled before it.
+/// A diamond graph on a tiny ring, with one of three batching modes. With `single_events`, the slots that a
+/// slow stage has freed are deterministic. With `whole_batches`, the handlers take the end-of-batch flag, so
+/// no event counts as handled until its batch ends.
 macro_rules! diamond {
     ($script:expr, $wait:expr, $producers:ident, single_events) => {
         disruptor! {
@@ -176,7 +177,8 @@ macro_rules! publish_until_closed {
     };
 }
 
-/// Returns whether the producers have claimed every slot that becomes free before the slow stage continues.
+/// Returns whether the producers have claimed every slot that can become free while the slow stage is
+/// blocked.
 fn is_full(monitor: &Monitor) -> bool {
     monitor.published() >= CAPACITY && monitor.stage("d").is_some_and(|last| last.cursor == FAILS_AT)
 }
@@ -236,8 +238,8 @@ macro_rules! fail_while_events_flow {
             let publishing = publish_until_closed!(producer, $producers);
             let (published, _producers) = publishing.end(|closed| script.check_closed(closed));
             script.check(&running.join().map(drop).expect_err("a stage has failed"));
-            // The last event of a single producer may come too late to be handled, if it was written during
-            // the close.
+            // A single producer's last event may never be handled if it was written while the pipeline was
+            // closing.
             let late = i64::from(stringify!($producers) == "single");
             let (handled, expected) = (script.handled(), script.expected(published));
             for (handled, expected) in handled.into_iter().zip(expected) {

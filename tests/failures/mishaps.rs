@@ -1,5 +1,4 @@
-//! Panics in the user's own code at a bad moment don't block the pipeline, and lose no event of other
-//! threads.
+//! A badly timed panic in user code doesn't block the pipeline or lose other threads' events.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -34,8 +33,8 @@ impl Wait for GatedWait {
     }
 }
 
-/// The halt arrives while the poller runs its closure. The poller then overwrites the halt flag with its
-/// progress, so the producer must also check elsewhere.
+/// The halt arrives while the poller runs its closure. The poller then overwrites the halt flag in its
+/// progress word, so the producer can't rely on that flag alone.
 #[test]
 fn a_halt_during_a_poll_ends_the_wait_of_a_producer() {
     within("halt", || {
@@ -129,7 +128,7 @@ impl OnError for PanicsOnClone {
     }
 }
 
-/// A wait strategy that panics when it is cloned once the flag is set.
+/// A wait strategy whose `clone` panics after the flag has been set.
 struct PanicsOnCloneOnceSet(Arc<AtomicBool>);
 
 impl Clone for PanicsOnCloneOnceSet {
@@ -220,8 +219,8 @@ impl Wait for PanicsOnMarkedThreads {
 
 type Waiting = thread::JoinHandle<Result<Sequence, String>>;
 
-/// A pipeline of several producers with a full ring, whose stage waits at the gate `work`. One producer has a
-/// claim and panics while it waits for a slot; another one waits with a later claim.
+/// A multi-producer pipeline whose ring is full and whose stage is blocked at the gate `work`. One producer
+/// has made a claim and panics while it waits for the slot. A second producer waits with a later claim.
 struct Stuck {
     producer: DynamicProducer<u64, Many>,
     running: Running<Handlers>,

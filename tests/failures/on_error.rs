@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::{Gate, until, within};
 use disruptor_pipeline::{Decision, Fault, Handler, HandlerResult, Sequence, disruptor};
 
-/// A handler that fails at some events, a given number of times each, and records its calls. A gate holds
+/// A handler that records its calls and fails a given number of times on selected events. A gate blocks it at
 /// event 0, so that the other events form one batch.
 #[derive(Default)]
 struct FailingHandler {
@@ -91,7 +91,7 @@ fn a_handler_error_stops_the_pipeline_by_default() {
     let left = six_events!([(3, 1)], stop);
     assert_eq!(left.calls, "0. 1 2 3");
     assert_eq!(left.failure.as_deref(), Some("stage `work` failed at sequence 3: no 3"));
-    // The handler sees the end of its batch, so no event of the batch counts as handled before that.
+    // The handler takes the end-of-batch flag, so no event counts as handled until the batch ends.
     assert_eq!((left.after, left.skipped), (vec![0], 0));
 }
 
@@ -176,7 +176,7 @@ fn a_policy_can_decide_by_the_type_of_the_error() {
     });
 }
 
-/// A failure of another event in the same batch must not reset the tries of the first.
+/// A failure on a second event in the batch must not reset the first event's retry count.
 #[test]
 fn retry_gives_up_two_failing_events_of_one_batch() {
     let left = six_events!([(2, ALWAYS), (4, ALWAYS)], retry(Retry::times(2).then(Skip)));
@@ -215,7 +215,7 @@ fn a_panic_does_not_go_to_the_error_policy() {
     });
 }
 
-/// A user's policy that allows three skips. Each clone counts for itself.
+/// A custom policy that allows three skips. Each clone has its own count.
 #[derive(Clone, Default)]
 struct ThreeSkips(u32);
 
@@ -254,7 +254,8 @@ fn each_stage_has_its_own_copy_of_the_pipelines_policy() {
     });
 }
 
-/// The handler would be retried forever, or for hours. Downstream stages don't get its event.
+/// Without the halt, the handler would be retried forever, or for hours. Downstream stages don't receive the
+/// failing event.
 #[test]
 fn a_halt_ends_an_endless_retry() {
     for pause in [Duration::ZERO, Duration::from_secs(3_600)] {

@@ -1,5 +1,5 @@
-//! What remains after a failure, and failures in rare places: lifecycle calls, error policies, payloads, and
-//! several at once.
+//! Tests the state after a failure, simultaneous failures, and failures in unusual places: lifecycle calls,
+//! error policies and panic payloads.
 
 use std::fmt;
 use std::io;
@@ -197,7 +197,7 @@ fn a_panic_payload_can_be_taken_once() {
         assert_eq!(panic.message(), "a panic without a message");
         let payload = panic.take_payload().expect("the first to ask gets it");
         assert_eq!(payload.downcast_ref::<Vec<i32>>(), Some(&vec![1, 2, 3]));
-        // The producer's error has the same panic, whose payload was taken.
+        // The producer's error reports the same panic, but the payload has already been taken.
         let closed = producer.publish(|_| {}).expect_err("the pipeline is closed");
         let Some(Cause::Panic(panic)) = closed.cause() else { panic!("{closed:?}") };
         assert!(panic.take_payload().is_none());

@@ -190,7 +190,8 @@ fn an_event_whose_write_panics_after_the_end_is_dropped() {
     });
 }
 
-/// A poller may still read the events, so they stay until it gets the end or is dropped.
+/// A poller may still read the events, so they aren't dropped until the poller sees the end of the stream or
+/// is itself dropped.
 #[test]
 fn events_stay_until_the_poller_has_ended() {
     within("a poller", || {
@@ -241,7 +242,7 @@ fn a_built_pipeline_with_removed_stages_drops_its_events_at_the_end() {
     });
 }
 
-/// Counts its drops, and panics in every second one.
+/// Counts drops, and panics on every second drop.
 struct PanicsOnDrop(Arc<AtomicUsize>);
 
 impl Drop for PanicsOnDrop {

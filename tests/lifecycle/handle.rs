@@ -1,5 +1,5 @@
-//! `Running` as a value: shared, dropped early, or inside an error; and how a pipeline reports a thread that
-//! waits for itself.
+//! Tests `Running` when it is shared, dropped early, or returned inside an error. Also tests how a pipeline
+//! reports a thread that would wait for itself.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -155,7 +155,7 @@ fn a_channel_closes_when_the_stage_that_sends_to_it_ends() {
     });
 }
 
-/// The next test runs this one in a process of its own and reads its stderr.
+/// The next test runs this test in a child process and reads its stderr.
 #[test]
 #[ignore = "waits for ever until it is told to go on"]
 fn joins_with_a_live_producer() {
@@ -163,7 +163,7 @@ fn joins_with_a_live_producer() {
     let pipeline = disruptor! { name: "orders"; < count > };
     let (producer, running) = pipeline.spawn().expect("starts");
     let monitor = running.monitor();
-    // Ends the pipeline, which in a user's program would wait forever.
+    // Stops the pipeline. In a user's program, the join would block forever.
     thread::spawn(move || {
         thread::sleep(Duration::from_secs(4));
         monitor.drain();

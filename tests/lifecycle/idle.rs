@@ -1,5 +1,5 @@
-//! Idle stages and producers: those that park use no CPU time, every wait notices the end, and handlers are
-//! notified of timeouts.
+//! Tests idle stages and producers. Parked threads use no CPU time, every wait strategy detects shutdown, and
+//! handlers are notified of timeouts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use crate::common::{Gate, until, within};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor};
 
-/// How long no event comes.
+/// The length of the idle period.
 const QUIET: Duration = Duration::from_millis(400);
 
 /// Returns the number of threads whose names begin with `prefix`, and their CPU time.
@@ -38,7 +38,7 @@ fn until_parked(threads: usize, prefix: &str) {
         let before = processor_time(prefix);
         thread::sleep(QUIET);
         let after = processor_time(prefix);
-        // Three threads that sleep for 50 µs at a time use several times as much.
+        // Three threads that sleep for 50 µs at a time would use several times this much CPU time.
         (before.0, after.0) == (threads, threads) && after.1 - before.1 < QUIET / 40
     });
 }
@@ -122,7 +122,7 @@ fn idle_threads_with_the_default_wait_use_no_processor_time() {
     });
 }
 
-/// Ends a pipeline whose threads all wait, in each possible way.
+/// Stops a pipeline in every possible way while all its threads are waiting.
 fn every_way_to_end_works_while_all_threads_wait(wait: impl Wait + Clone) {
     within("an idle pipeline", move || {
         macro_rules! idle {
@@ -193,7 +193,8 @@ macro_rules! ping_pong {
             for round in 0..$rounds {
                 there.publish(|_| {}).expect("open");
                 until("it comes back", || pong.load(Ordering::Acquire) == round);
-                // Varies the moment of the next event between the stage's last poll and its park.
+                // Varies the timing, so that the next event sometimes arrives between the stage's last poll
+                // and its parking.
                 spread = spread.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let begun = Instant::now();
                 while begun.elapsed() < Duration::from_nanos((spread >> 33) % 30_000) {}
@@ -213,7 +214,7 @@ fn parked_stages_miss_no_wake_up() {
     // The limit is so long that only a wake-up can end the wait.
     ping_pong!(TimeoutBlocking::with_limit(Duration::from_secs(3_600)).spins(1), 2_000);
     ping_pong!(PhasedBackoff::before(LiteBlocking::after(1)).phases(1, 1), 2_000);
-    // This strategy sleeps after 300 polls without a pause before them.
+    // This strategy busy-polls 300 times and then sleeps.
     ping_pong!(PhasedBackoff::before(Sleeping::with_pause(Duration::ZERO)).phases(0, 0), 2_000);
 }
 
@@ -290,8 +291,8 @@ impl HandlerMut<i64> for TimeoutCounter {
 
 const SHORT_LIMIT: Duration = Duration::from_millis(2);
 
-/// Fused, downstream and writing stages are notified of timeouts, too; a stage whose wait strategy has no
-/// timeout doesn't.
+/// Fused, downstream and writing stages are also notified of timeouts. A stage whose wait strategy has no
+/// timeout isn't notified.
 #[test]
 fn handlers_learn_of_timeouts() {
     within("a timeout", || {
@@ -394,8 +395,8 @@ fn the_timeout_option_tells_closures_of_timeouts() {
     });
 }
 
-/// The producer takes so long over each event that the stage parks meanwhile. It has claimed many slots at
-/// once, so no new claim wakes the stage.
+/// The producer writes each event so slowly that the stage parks in the meantime. The producer has claimed
+/// many slots at once, so there is no new claim to wake the stage.
 #[test]
 fn event_is_handled_while_the_next_one_is_written() {
     within("slow writes", || {

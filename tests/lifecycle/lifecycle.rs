@@ -1,5 +1,5 @@
-//! How a pipeline ends: drained, halted or dropped, with a deadline or without; and what producers and
-//! monitors report then.
+//! Tests draining, halting and dropping a pipeline, with and without a deadline, and what producers and
+//! monitors report afterwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -16,7 +16,7 @@ use disruptor_pipeline::{
 /// A short timeout. No result depends on its length.
 const SOON: Duration = Duration::from_millis(20);
 
-/// Counts events, of which some wait at a gate.
+/// Counts events, and blocks at a gate on selected events.
 #[derive(Clone, Default)]
 struct Count {
     handled: Arc<AtomicI64>,
@@ -42,7 +42,7 @@ impl Handler<i64> for Count {
     }
 }
 
-/// Asserts that each method of a producer reports the same end. Returns it.
+/// Asserts that every producer method reports the same reason for closing. Returns that reason.
 macro_rules! assert_closed {
     ($producer:expr) => {{
         let closed: Closed = $producer.publish(|_| panic!("written")).expect_err("closed");
@@ -285,7 +285,7 @@ test_functions_with_each_wait!(a_halt_ends_the_waits_of_blocked_producers);
 
 #[test]
 fn a_timed_drain_does_not_wait_for_thread_locals_to_be_destroyed() {
-    /// Keeps its thread from ending until the test is over.
+    /// Keeps its thread alive until the test is over.
     struct Slow(Arc<AtomicI64>);
     impl Drop for Slow {
         fn drop(&mut self) {

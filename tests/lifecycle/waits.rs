@@ -9,7 +9,7 @@ use crate::common::{Gate, until, within};
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{Monitor, disruptor};
 
-/// Always returns the same answer, and declares that it blocks or that it doesn't.
+/// A wait strategy that always returns the same value. `BLOCKS` sets whether it declares itself as blocking.
 #[derive(Clone)]
 struct Answers<const BLOCKS: bool>(Idle);
 
@@ -59,7 +59,7 @@ fn events_flow_whatever_a_custom_wait_answers() {
     run_with_wait!(Answers::<true>(Idle::Park(None)));
     run_with_wait!(Answers::<true>(Idle::Park(Some(Duration::from_micros(10)))));
     run_with_wait!(Answers::<true>(Idle::Park(Some(Duration::ZERO))));
-    // No thread wakes a stage whose strategy declares that it doesn't block, so its park must be short.
+    // A stage whose strategy is declared non-blocking is never woken, so it must park only briefly.
     run_with_wait!(Answers::<false>(Idle::Park(None)));
     run_with_wait!(Answers::<false>(Idle::Park(Some(Duration::from_secs(3_600)))));
 }
@@ -77,8 +77,8 @@ impl Wait for GatedPark {
     }
 }
 
-/// The producer has found the ring full and the pipeline open, and is about to park when the pipeline closes.
-/// Its stage is held and can't wake it.
+/// The producer has found the ring full and the pipeline open. The pipeline closes just before the producer
+/// parks. The stage is blocked, so it can't wake the producer.
 #[test]
 fn a_producer_that_is_about_to_park_notices_the_close() {
     let closers: [fn(&Monitor); 2] = [|monitor| monitor.drain(), |monitor| monitor.halt()];
@@ -121,8 +121,8 @@ impl Wait for PanickingWait {
     }
 }
 
-/// One of several producers has claimed a slot and panics before it can write there. Its claim becomes a gap
-/// when the slot is free, and the other producers continue.
+/// One of several producers has claimed a slot and panics before it can write to it. The claim becomes a gap
+/// once the slot is free, and the other producers continue.
 #[test]
 fn a_panic_in_a_producers_wait_leaves_the_pipeline_open() {
     within("a producer's wait that panics", || {

@@ -1,5 +1,5 @@
-//! Stack sizes: large events are made in their slots, and the stages' threads have the stacks that the user
-//! asked for.
+//! Tests stack usage. Large events are constructed directly in their slots, and stage threads get the
+//! requested stack size.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,5 +1,4 @@
-//! Starting threads: their names and cores, starts that fail without leaving anything, and `run`, whose
-//! handlers may borrow.
+//! Tests thread startup: names, affinity, cleanup after a failed start, and `run`, whose handlers may borrow.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -177,7 +176,8 @@ fn threads_of_unnamed_pipelines_are_named_after_their_stage() {
     assert_eq!(seen.as_deref(), Some("risk"));
 }
 
-/// The standard library panics at such a name. The threads that already run must end, not wait forever.
+/// The standard library panics on a thread name with a NUL byte. Threads that have already started must exit
+/// instead of waiting forever.
 #[test]
 fn a_thread_name_with_a_nul_byte_is_an_error() {
     macro_rules! pipeline {

@@ -201,7 +201,7 @@ fn stages_after_a_released_poller_go_on() {
             drop(one);
             drop(pollers.take("other"));
             until("the later stage goes on", || behind.load(Ordering::Acquire) == 1);
-            // First comes the batch that this poller already knew of before the release, then the other
+            // The poller first gets the batch that was available before the release, and then the remaining
             // events.
             assert_eq!(chained.take(3).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(1));
             assert_eq!(chained.take(2).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(2));
@@ -277,7 +277,7 @@ fn a_poller_reports_failures_and_halts() {
     });
 }
 
-/// The halt also ends a poller that still knows of published events.
+/// A halt also stops a poller that still has unread events.
 #[test]
 fn a_halted_poller_returns_no_more_events() {
     within("a halt before known events", || {

@@ -1,4 +1,4 @@
-//! Pollers of built pipelines with several producers: gaps, and producers without any stage that limits them.
+//! Tests pollers of built multi-producer pipelines: gaps, and producers that no stage gates.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -100,8 +100,8 @@ fn later_stages_omit_gaps_that_a_released_poller_has_seen() {
     });
 }
 
-/// Without stages, producers must still wait for each other: otherwise one could overtake another by a whole
-/// ring, and both would write to the same slot.
+/// Even without stages, producers must wait for each other. Otherwise one producer could lap another, and
+/// both would write to the same slot.
 #[test]
 fn producers_without_stages_do_not_overtake_each_other() {
     within("no stage", || {

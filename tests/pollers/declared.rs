@@ -171,8 +171,8 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
     });
 }
 
-/// `one` and `other` run side by side, `chained` waits for `one`, and the last stage parks. Each release must
-/// wake it.
+/// `one` and `other` run in parallel, `chained` waits for `one`, and the last stage parks. Releasing any
+/// poller must wake the last stage.
 #[test]
 fn stages_after_released_pollers_go_on() {
     macro_rules! scenario {
@@ -210,8 +210,8 @@ fn stages_after_released_pollers_go_on() {
                     }
                 }
                 until("the later stage goes on", || behind.load(Ordering::Acquire) == 4);
-                // The last stage parks now. First the release wakes it, later the stage or producer that it
-                // then waits for.
+                // The last stage now parks. It is first woken by the poller's release, and later by its new
+                // upstream stage or the producer.
                 thread::sleep(Duration::from_millis(10));
                 drop(chained);
                 until("all is handled", || behind.load(Ordering::Acquire) == 8);
@@ -290,8 +290,8 @@ fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
     });
 }
 
-/// After a failure, downstream stages end where the poller ended, even though a dropped poller would have
-/// been released.
+/// After a failure, downstream stages stop at the poller's last sequence, although dropping the poller would
+/// normally release them.
 #[test]
 fn a_poller_reports_failures_and_halts() {
     within("errors of a poller", || {

@@ -1,5 +1,4 @@
-//! Pollers of declared pipelines with several producers: gaps, and producers without any stage that limits
-//! them.
+//! Tests pollers of declared multi-producer pipelines: gaps, and producers that no stage gates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -9,8 +8,8 @@ use std::time::Duration;
 use crate::common::{Gate, until, within};
 use disruptor_pipeline::{Poll, TryPublishError, disruptor};
 
-/// The poller omits gaps. After its release the next stage looks for gaps itself, and the one after that
-/// still learns of the gaps that the poller has seen.
+/// The poller skips gaps. After the poller is released, the next stage checks for gaps itself. The stage
+/// downstream of it must still skip the gaps that the poller saw.
 #[test]
 fn stages_omit_gaps_before_and_after_a_pollers_release() {
     within("gaps", || {
@@ -60,8 +59,8 @@ fn stages_omit_gaps_before_and_after_a_pollers_release() {
     });
 }
 
-/// Without stages, producers must still wait for each other: otherwise one could overtake another by a whole
-/// ring, and both would write to the same slot.
+/// Even without stages, producers must wait for each other. Otherwise one producer could lap another, and
+/// both would write to the same slot.
 #[test]
 fn producers_without_stages_do_not_overtake_each_other() {
     within("no stage", || {

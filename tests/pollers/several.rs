@@ -150,7 +150,7 @@ fn poll_all_closes_with_a_reason_when_every_pipeline_has_ended() {
             assert!(closed.is_halted(), "{closed}");
             pollers.reverse();
         }
-        // An empty list reports the end at once, so that a loop that removes closed pollers ends.
+        // An empty list reports `Closed` immediately, so a loop that removes closed pollers terminates.
         pollers.clear();
         let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, |_, _, _| ()) else {
             panic!("there are none");

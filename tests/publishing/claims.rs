@@ -1,4 +1,5 @@
-//! Claims: writing in any order, publishing together, and ending by abort, drop, panic or leak.
+//! Tests claims: writing their events in any order, publishing them together, and aborting, dropping or
+//! leaking a claim, or panicking while holding one.
 
 use std::mem::forget;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -126,7 +127,7 @@ fn a_claim_is_invisible_until_it_is_published() {
     with_each_producer_kind!(invisible_before_publish);
 }
 
-/// Ends claims without publishing them, by `$give_up`, and asserts which sequences the stage sees.
+/// Abandons claims with `$give_up`, and asserts which sequences the stage sees.
 macro_rules! end_without_publishing {
     ($producers:ident, $expected:expr, $give_up:expr) => {{
         let ((), seen) = run_and_record!($producers, 4, |producer| {
@@ -205,7 +206,7 @@ fn the_next_call_of_a_producer_aborts_its_leaked_claim() {
 
 macro_rules! leak_whole_ring {
     ($producers:ident, $next:expr) => {{
-        // The leaked claim fills the ring, and each kind of call comes next once.
+        // The leaked claim fills the ring. Each iteration follows the leak with a different producer method.
         for call in 0..8 {
             let (_, seen) = run_and_record!($producers, 4, |producer| {
                 producer.claim(4).map(forget).expect("open");
@@ -347,8 +348,8 @@ macro_rules! drain_before_publish {
     }};
 }
 
-/// The stages may end before a single producer publishes its claim. With several producers they wait for each
-/// claim that was granted before the drain.
+/// With a single producer, the stages may stop before the claim is published. With several producers, the
+/// stages wait for every claim granted before the drain.
 #[test]
 fn a_claim_can_be_published_after_a_drain() {
     within("a claim during a drain, single", || drain_before_publish!(single, &[0, 2]));

@@ -14,7 +14,8 @@ struct Trade {
 
 const RING: i64 = 8;
 
-/// Publishes some rounds of the ring, and counts the references that are left while the pipeline runs.
+/// Publishes several laps of the ring, and counts the remaining references while the pipeline is still
+/// running.
 macro_rules! check_all_slots_are_cleared {
     ($producers:ident, $($stages:tt)*) => {
         within(stringify!($($stages)*), || {
@@ -78,8 +79,8 @@ fn clear_empties_slots_after_several_last_stages() {
     check_all_slots_are_cleared!(multi, a = check_fields; b = check_fields; < a -> [b; 2] >);
 }
 
-/// `clear` doesn't get an event whose write panicked, nor events after a failure. The end of the pipeline
-/// drops those.
+/// `clear` isn't called for an event whose write panicked, or for events after a failure. These events are
+/// dropped when the pipeline ends.
 #[test]
 fn events_that_clear_does_not_get_are_dropped_at_the_end() {
     within("a failure", || {

@@ -172,8 +172,8 @@ test_functions_with_each_wait!(
     several_producers_go_on_after_a_write_panicked
 );
 
-/// Holds the first event in the first stage while the others are published, of which some panic (`true`).
-/// Returns what both stages then saw as one batch.
+/// Blocks the first stage on the first event and publishes the other events. A `true` in `others` makes that
+/// event's write panic. Returns the batch that each of the two stages then saw.
 fn run_batch_with_gaps(others: &[bool]) -> [Witness; 2] {
     let others = others.to_vec();
     within("a batch with gaps", move || {

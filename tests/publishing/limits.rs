@@ -1,4 +1,4 @@
-//! High sequences: the last one that exists, counts near the flag bits of their words, and stamps that wrap
+//! Tests high sequences: the maximum sequence, counters close to their flag bits, and stamps that wrap
 //! around.
 
 use std::sync::{Arc, Mutex};

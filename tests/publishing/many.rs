@@ -12,8 +12,8 @@ fn number_events(batch: Batch<'_, i64>, from: i64) {
     batch.zip(from..).for_each(|(event, value)| *event = value);
 }
 
-/// Publishes numbered events in streams of each length, from each slot of the ring. Returns the number of
-/// events.
+/// Publishes runs of numbered events of every length, starting at every slot of the ring. Returns the number
+/// of events.
 fn publish_each_length(producer: &mut impl Publisher<Event = i64>) -> i64 {
     let (ring, mut next) = (producer.ring_size(), 0);
     for count in (0..70).chain([2 * ring, 3 * ring + 1, 1_000]) {
@@ -128,8 +128,8 @@ fn publish_batches_until_panic(producer: &mut impl Publisher<Event = i64>, fatal
 
 macro_rules! panic_at_each_position {
     ($producers:ident, $ring:tt) => {{
-        // A single producer reserves room for thirty-two events or sixteen batches at a time. The panic comes
-        // at the first event of such a reservation, at the last, inside one, and after the first.
+        // A single producer reserves room for 32 events or 16 batches at a time. The test panics at the first
+        // event of a reservation, at its last event, in its middle, and after the first reservation.
         panic_at_each_position!($producers, $ring, publish_each_until_panic, [0, 31, 41, 70]);
         panic_at_each_position!($producers, $ring, publish_batches_until_panic, [0, 45, 54, 96]);
     }};

@@ -120,7 +120,7 @@ fn an_offer_waits_by_default_when_the_ring_is_full() {
     with_each_producer_kind!(blocks);
 }
 
-/// The published and the dropped events add up to all that were offered.
+/// The published and dropped events add up to the number of events offered.
 #[test]
 fn several_producers_share_one_count_of_dropped_events() {
     within("several producers drop", || {

@@ -302,8 +302,8 @@ macro_rules! publish_together {
             let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
                 for event in batch {
                     *event = 1;
-                    // The claim covers the whole ring, so the stage has handled everything before it and must
-                    // see nothing of it.
+                    // The claim covers the whole ring, so the stage has handled all earlier events. It must
+                    // not see any claimed event.
                     assert_eq!(monitor.stage("work").expect("there is one").cursor, first);
                 }
             };

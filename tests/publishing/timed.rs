@@ -123,7 +123,7 @@ test_functions_with_each_wait!(
     the_end_of_the_pipeline_ends_a_timed_wait
 );
 
-/// Parks at once, with the given limit or without one, and never polls.
+/// A wait strategy that parks immediately, with an optional timeout, and never spins.
 #[derive(Clone)]
 struct Parks(Option<Duration>);
 
@@ -135,8 +135,8 @@ impl Wait for Parks {
     }
 }
 
-/// No other thread wakes the producer. It must wake when the limit has passed, whatever limit its wait
-/// strategy asks for.
+/// No other thread wakes the producer. It must wake at the call's timeout, whatever timeout its wait strategy
+/// requests.
 #[test]
 fn a_parked_producer_wakes_at_its_time_limit() {
     for park in [None, Some(LONG), Some(Duration::from_millis(1))] {
@@ -154,7 +154,7 @@ fn a_parked_producer_wakes_at_its_time_limit() {
     }
 }
 
-/// The producer waits for three last stages in turn, and the limit covers all of them together.
+/// The producer waits for three final stages in turn, and one timeout covers all three waits.
 #[test]
 fn the_time_limit_covers_all_last_stages_together() {
     within("several gates", || {
@@ -234,7 +234,8 @@ fn a_producer_that_times_out_leaves_no_gap() {
     });
 }
 
-/// One producer waits without a limit and keeps its claim while another one times out. Both publish later.
+/// One producer waits without a timeout and keeps its claim while a second producer times out. Both publish
+/// later.
 #[test]
 fn a_timeout_does_not_disturb_a_producer_that_waits_without_limit() {
     within("two waits", || {

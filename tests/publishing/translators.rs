@@ -20,7 +20,7 @@ fn fill(trade: &mut Trade, sequence: Sequence, price: u64, quantity: u32) {
     *trade = Trade { sequence, price, quantity, buys: false };
 }
 
-/// Returns the events that a stage sees of those that `feed` publishes.
+/// Runs `feed` and returns the events that the stage received.
 macro_rules! run_and_record {
     ($producers:ident, $ring:tt, $feed:expr) => {{
         let mut seen: Vec<Trade> = Vec::new();
@@ -140,7 +140,7 @@ fn publish_batch_with_calls_the_translator_for_each_argument() {
     within("batches, multi", || batches!(multi));
 }
 
-/// An iterator that announces `said` items and returns `gives`.
+/// An iterator that reports a length of `said` but yields `gives` items.
 struct WrongLength {
     said: usize,
     gives: usize,

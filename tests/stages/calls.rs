@@ -112,7 +112,7 @@ fn a_handler_without_events_still_gets_start_and_stop() {
     check_life_cycle!(multi, 0);
 }
 
-/// The handler gets such a batch in two parts, but only the last event closes it.
+/// The handler gets a wrapping batch in two slices, but only the very last event has the end-of-batch flag.
 #[test]
 fn a_batch_that_wraps_around_the_ring_is_announced_and_closed_once() {
     macro_rules! scenario {
@@ -144,8 +144,8 @@ fn a_batch_that_wraps_around_the_ring_is_announced_and_closed_once() {
                 let handlers = running.join().expect("no stage fails");
                 assert_eq!((handlers.reads.events, handlers.writes.events), (18, 18));
                 if stringify!($producers) == "single" {
-                    // The batches have one, seven, three and seven events. Several producers publish the
-                    // events of a batch one by one, so only a single producer has a fixed number of batches.
+                    // The batches have one, seven, three and seven events. A multi-producer publishes a batch
+                    // event by event, so the number of batches is deterministic only with a single producer.
                     assert_eq!(handlers.reads.batches, 4);
                 }
             })

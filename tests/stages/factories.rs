@@ -1,5 +1,5 @@
-//! Handlers that factories make on the threads of their stages, and the hooks that run there before the first
-//! event and after the last.
+//! Tests handlers that a factory creates on the stage's thread, and the hooks that run on that thread before
+//! the first event and after the last.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -66,7 +66,7 @@ macro_rules! totals {
             })
             .map(drop)
             .expect("no stage fails");
-        // In no order: they come from several threads.
+        // The totals come from several threads, so they are unordered.
         let mut totals: Vec<u64> = received.iter().collect();
         totals.sort_unstable();
         totals

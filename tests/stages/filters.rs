@@ -178,7 +178,7 @@ fn the_withhold_policy_hides_events_that_a_handler_fails_on() {
     check_only_odd_pass!(gate, work(sequence) { on_error: |_| Decision::Withhold } = fails_at_even(gate););
 }
 
-/// A retry handles the events of the batch again, so the answers of the last try count.
+/// A retry handles the batch's events again, so only the last attempt decides which events are withheld.
 #[test]
 fn a_retry_decides_again_which_events_are_withheld() {
     within("a retry", || {
@@ -315,7 +315,7 @@ fn shard_workers_withhold_events_and_omit_withheld_ones() {
         let [mut work, after] = seen.map(|seen| seen.all());
         work.sort_unstable();
         assert_eq!([work, after], [expected.clone(), expected]);
-        // The filter withholds every seventh event. The workers don't see those, of which 0, 14, 28 … are
+        // The filter withholds every seventh event from the workers. Of the withheld events, 0, 14, 28 … are
         // even.
         assert_eq!(withheld(&monitor, "filter"), 50 - 8);
     });
@@ -403,8 +403,8 @@ fn an_early_release_does_not_show_withheld_events() {
     assert_eq!(Release::default(), Release::AtEnd);
 }
 
-/// With `skip`, downstream stages read fields that an older event left in the slot: a wrong price without any
-/// warning.
+/// With `skip`, downstream stages read stale fields from the slot's previous event, so they silently get a
+/// wrong price.
 #[test]
 fn skip_shows_stale_fields_to_later_stages_and_withhold_hides_the_event() {
     #[derive(Default)]

@@ -1,5 +1,5 @@
-//! Fused stages share a thread, but keep the order of the graph and fail and end like stages with threads of
-//! their own.
+//! Fused stages share a thread, but keep the graph's order. They fail and stop just like stages that have
+//! their own threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -106,8 +106,8 @@ fn every_stage_sees_all_events_in_order(wait: impl Wait + Clone, events: i64) {
     rings!(multi, 1 2 64);
 }
 
-/// Each stage fails once with an error and once with a panic, while a producer waits on a full ring. The
-/// stages before it and beside it still handle everything, even those on its thread.
+/// Each stage fails once with an error and once with a panic, while a producer waits on a full ring. Upstream
+/// and parallel stages still handle every event, even if they share the failed stage's thread.
 fn a_failing_stage_does_not_stop_independent_stages(wait: impl Wait + Clone) {
     macro_rules! each_fails {
         ($wait:expr, $producers:ident) => {
@@ -144,8 +144,8 @@ fn a_failing_stage_does_not_stop_independent_stages(wait: impl Wait + Clone) {
     within("each stage fails, multi", move || each_fails!(again, multi));
 }
 
-// The functions take a few combined types, so that the compiler builds them once for each type, not for each
-// wait.
+// The wait strategies are grouped into a few types, so that the compiler instantiates these functions once
+// per group instead of once per strategy.
 macro_rules! in_order {
     (BusySpin) => {
         every_stage_sees_all_events_in_order(BusySpin.into_few_types(), 24)
@@ -157,8 +157,8 @@ macro_rules! in_order {
 test_macros_with_each_wait!(in_order);
 test_functions_with_each_wait!(a_failing_stage_does_not_stop_independent_stages);
 
-/// Records its calls. Gates can hold the first event and one more, and some events fail a given number of
-/// times.
+/// A handler that records its calls. Gates can block it on the first event and on one other event. Selected
+/// events fail a given number of times.
 #[derive(Default)]
 struct CallLog {
     calls: Vec<String>,

@@ -85,7 +85,7 @@ fn a_stage_that_fills_its_own_ring_also_ends_the_producers_that_wait_after_it() 
         for _ in 0..4 {
             feeder.publish(|event| *event = 1).expect("there is room");
         }
-        // These producers wait for a free slot with claims before and after that of the stage.
+        // These producers wait for a free slot. Their claims are before and after the stage's claim.
         let waiting: Vec<_> = (0..3)
             .map(|_| {
                 let mut producer = producer.clone();

@@ -1,5 +1,5 @@
-//! Handlers that release the first events of a batch early: downstream stages continue with those, and see
-//! none of the rest.
+//! Tests handlers that release the first events of a batch early. Downstream stages receive the released
+//! events, but not the rest of the batch.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex};
@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use crate::common::{Gate, until, within};
 use disruptor_pipeline::{All, Handler, HandlerMut, HandlerResult, Release, Sequence, disruptor};
 
-/// A handler that releases its batch up to some events. One gate holds the first event, so that the following
-/// ones form one batch; another one holds an event in the middle.
+/// A handler that releases its batch early at selected events. One gate blocks it on the first event, so that
+/// the following events form one batch. A second gate blocks it in the middle of that batch.
 #[derive(Clone, Default)]
 struct ReleasingHandler {
     first_gate: Gate,
@@ -302,7 +302,7 @@ fn shard_workers_release_events_early() {
     });
 }
 
-/// The released event is before a gap, after one, or the last of its batch.
+/// The released event is just before a gap, just after a gap, or last in its batch.
 #[test]
 fn an_early_release_next_to_a_gap_shows_the_right_events() {
     within("gaps", || {
@@ -395,8 +395,8 @@ fn a_skip_keeps_released_events_released() {
     assert_eq!(after, [0, 1, 2, 3, 4, 5]);
 }
 
-/// A handler that sees the end of its batches still publishes what it released before the failure, and
-/// nothing else.
+/// If a handler that takes the end-of-batch flag fails, downstream stages get only the events it released
+/// before the failure.
 #[test]
 fn a_failure_after_a_release_keeps_the_released_events() {
     let (calls, after, failure) = six_events!(ReleasingHandler::failing(&[2], &[(4, 1)]), stop);

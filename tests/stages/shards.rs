@@ -71,7 +71,7 @@ impl Handler<Order> for Seen {
     }
 }
 
-/// Asserts that each sequence went to exactly one worker, and that each worker saw its own in order.
+/// Asserts that each sequence went to exactly one worker, and that each worker saw its sequences in order.
 fn assert_each_event_has_one_worker(workers: &[Seen]) {
     let mut all: Vec<_> = workers.iter().flat_map(|worker| worker.sequences.clone()).collect();
     all.sort_unstable();

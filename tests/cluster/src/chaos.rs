@@ -13,8 +13,8 @@ use crate::plan::{Fault, Planned, plan};
 use crate::recreate::Recreated;
 use crate::servers::{Servers, panics};
 
-/// How long the cluster may take to work again after the last fault. It needs seconds; this is for busy
-/// machines.
+/// How long the cluster may take to recover from the last fault. Recovery normally takes seconds; the margin
+/// is for busy machines.
 const RECOVERY: Duration = Duration::from_secs(120);
 
 /// Injects the faults of `seed` into a cluster, and returns whether its guarantees held.
@@ -35,7 +35,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     steps.sort_by_key(|(time, ..)| *time);
     let mut problems = Vec::new();
     let mut looked = (Duration::ZERO, 0);
-    // How far waiting for the cluster has delayed the plan.
+    // How far the fault schedule has slipped because of waits for the cluster.
     let mut delay = Duration::ZERO;
     let (mut begun, mut ended) = (0, 0);
     for (time, begins, planned) in steps {
@@ -135,7 +135,8 @@ pub(crate) fn compare(
     Ok(is_right)
 }
 
-/// Reads all events of each node, once all have the same number of them, or no longer get more.
+/// Waits until all nodes have the same number of events or stop receiving events, then reads every node's
+/// events.
 fn final_events(client: &Client, history: &History) -> io::Result<Vec<(String, Events)>> {
     let told = history.requests.iter().flatten().filter_map(|request| request.told);
     let last = told.max().unwrap_or(0);
@@ -154,7 +155,7 @@ fn final_events(client: &Client, history: &History) -> io::Result<Vec<(String, E
         let (least, most) = (ends.clone().min(), ends.max());
         if least == most { Ok(()) } else { Err(format!("one has {least:?} events, another {most:?}")) }
     });
-    // The comparison says what is missing.
+    // The comparison will report which events are missing.
     if let Err(error) = complete {
         println!("{error}");
     }
@@ -178,7 +179,7 @@ pub(crate) fn begin(servers: &mut Servers, consistency: &str, retention: &str) -
     }
 }
 
-/// Repeats something until it succeeds, for two minutes at most.
+/// Retries `attempt` until it succeeds, for at most two minutes.
 pub(crate) fn wait(what: &str, mut attempt: impl FnMut() -> Result<(), String>) -> io::Result<()> {
     let start = Instant::now();
     loop {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// An event, known by the client that published it and its number there.
+/// An event, identified by the client that published it and by that client's counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Event {
     pub(crate) client: u16,
@@ -21,22 +21,22 @@ impl fmt::Display for Event {
 pub(crate) struct Request {
     pub(crate) first: Event,
     pub(crate) count: u32,
-    /// The sequence of the last event, if the request was acknowledged. Otherwise nobody knows whether its
-    /// events exist.
+    /// The sequence of the last event, if the request was acknowledged. Without an ack, the events may or may
+    /// not have been stored.
     pub(crate) told: Option<u64>,
 }
 
 /// Events with their sequences, in the order in which they were read.
 pub(crate) type Events = Vec<(u64, Event)>;
 
-/// Everything that was seen from outside.
+/// Everything that clients and readers observed.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// What each client asked for, in its order.
+    /// Each client's requests, in the order sent.
     pub(crate) requests: Vec<Vec<Request>>,
-    /// What readers saw during the run, each with the name of its node.
+    /// The events that each reader saw during the run, with the name of the node it read from.
     pub(crate) seen: Vec<(String, Events)>,
-    /// What each node has in the end.
+    /// Each node's events at the end of the run.
     pub(crate) nodes: Vec<(String, Events)>,
 }
 
@@ -47,19 +47,20 @@ pub(crate) enum Rule {
     NothingLost,
     /// Every event exists once.
     NothingDoubled,
-    /// An event has the sequence that its client was told.
+    /// Every event has the sequence that was acknowledged to its client.
     SequencesHold,
     /// The acknowledged events of a client are in the order in which it published them.
     OrderHolds,
     /// All nodes have the same events.
     NodesAgree,
-    /// Every event that a reader saw still exists: none came from a deposed leader.
+    /// Every event that a reader saw still exists, so readers never saw uncommitted events of a deposed
+    /// leader.
     NothingTakenBack,
     /// Every event was sent by a client, and sequences increase.
     NothingInvented,
 }
 
-/// The broken rules, each with its number of cases and the first few.
+/// The violated rules. Each rule has a count of violations and the first few examples.
 #[derive(Debug, Default)]
 pub(crate) struct Report(BTreeMap<Rule, (u64, Vec<String>)>);
 
@@ -87,7 +88,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// The sequence of each event of a client, by its number.
+/// The sequences of each client's events, indexed by event number.
 type Places = Vec<Vec<Option<u64>>>;
 
 impl History {
@@ -186,7 +187,8 @@ mod tests {
         Event { client, number }
     }
 
-    /// Two clients: the first published 0, 1 and 2 in one request, the second got no answer for its event 1.
+    /// A valid history with two clients. The first client published events 0, 1 and 2 in one request. The
+    /// second client got no response for its event 1.
     fn right() -> History {
         let request = |client, number, count, told| Request { first: event(client, number), count, told };
         let events =
@@ -261,7 +263,7 @@ mod tests {
 
     #[test]
     fn event_of_a_fenced_leader_that_a_reader_saw_is_found() {
-        // Its client never got an answer, so nothing else shows that it existed.
+        // The event was never acknowledged, so only the reader's history shows that it existed.
         let taken_back = broken(|history| history.seen[0].1.push((5, event(1, 1))));
         assert_eq!(taken_back, [Rule::NothingTakenBack]);
     }

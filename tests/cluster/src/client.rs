@@ -16,12 +16,12 @@ use crate::servers::Access;
 
 const PIPELINES: &str = "/api/v1/disruptor";
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// All events are there; the last has this sequence.
+    /// All events were stored. The value is the last event's sequence.
     Acknowledged(u64),
-    /// Another node leads.
+    /// Another node is the leader.
     Redirected(usize),
     /// The node is temporarily unavailable, and has stored nothing.
     Refused,
@@ -41,7 +41,7 @@ pub(crate) struct Client {
 
 #[derive(Deserialize)]
 struct Published {
-    /// That of the last event.
+    /// The last event's sequence.
     sequence: u64,
 }
 
@@ -157,8 +157,9 @@ impl Client {
         }
     }
 
-    /// Publishes events, trying each node in turn with the same idempotency key, until one acknowledges them.
-    /// After each failure, `gives_up` is told whether the node responded, and decides whether to stop.
+    /// Publishes events, trying each node in turn with the same idempotency key until a node acknowledges
+    /// them. After each failure, calls `gives_up` with whether the node responded, and stops if it returns
+    /// true.
     pub(crate) fn publish(
         &mut self,
         request: &Request,
@@ -188,7 +189,8 @@ impl Client {
         }
     }
 
-    /// Reads events of a node from a sequence on, until the connection or the events end.
+    /// Reads a node's events, starting at the given sequence, until the connection closes or no events are
+    /// left.
     pub(crate) fn read(
         &self,
         node: usize,
@@ -211,7 +213,7 @@ impl Client {
             line.clear();
             lines.read_line(&mut line).map_err(|error| error.to_string())?;
             if !line.ends_with('\n') {
-                // The end, or a line that a broken connection has cut.
+                // The stream has ended, or a broken connection has truncated the line.
                 return Ok(());
             }
             let Line { sequence, data } =
@@ -220,7 +222,7 @@ impl Client {
         }
     }
 
-    /// Returns what a node knows about the cluster.
+    /// Returns a node's view of the cluster.
     pub(crate) fn cluster(&self, node: usize) -> Option<Value> {
         self.get(node, "/api/v1/cluster")
             .ok()?
@@ -230,7 +232,7 @@ impl Client {
             .and_then(|text| serde_json::from_str(&text).ok())
     }
 
-    /// Returns what a node knows about the pipeline's replicas.
+    /// Returns a node's view of the pipeline's replicas.
     pub(crate) fn replica(&self, node: usize) -> Option<Value> {
         self.cluster(node)?["pipelines"].as_array()?.iter().find(|it| it["name"] == self.pipeline).cloned()
     }
@@ -248,7 +250,7 @@ impl Client {
     }
 }
 
-/// Returns an error message unless the status is a success, or the one that is `also` right.
+/// Returns an error message unless the HTTP status is a success or equals `also`.
 fn succeeded(response: Result<Response<Body>, ureq::Error>, also: Option<u16>) -> Result<(), String> {
     let mut response = response.map_err(|error| error.to_string())?;
     if response.status().is_success() || Some(response.status().as_u16()) == also {

@@ -28,8 +28,8 @@ impl Cores {
         Ok(cores)
     }
 
-    /// Gives one half to the calling thread and the leader. The leader's threads that replicate, and all
-    /// other servers, get the other half. Threads that start later stay on the cores of their parents.
+    /// Assigns half of the cores to the calling thread and the leader. The leader's replication threads and
+    /// all other servers get the other half. Threads that start later inherit their parent's affinity.
     pub(crate) fn divide(&self, servers: &Servers, leader: Host) -> io::Result<()> {
         for (host, process) in servers.processes() {
             for thread in fs::read_dir(format!("/proc/{process}/task"))? {

@@ -61,8 +61,8 @@ fn settled(client: &Client) -> Result<usize, String> {
     Ok(leader)
 }
 
-/// Returns the time from the fault to the first event that another node acknowledges. A client at each of the
-/// other nodes tries all the time.
+/// Returns the time from the fault to the first event that another node acknowledges. One client per
+/// remaining node retries continuously.
 fn measure(servers: &mut Servers, leader: usize, time: usize, fault: &Fault) -> io::Result<Duration> {
     let access = servers.access().clone();
     let first = Mutex::new(None);

@@ -28,7 +28,8 @@ impl Fault {
             Self::Promote(node) => {
                 let client = Client::new(servers.access(), Duration::from_secs(5));
                 let index = Host::NODES.iter().position(|host| host == node).unwrap_or(0);
-                // It runs in the background, because other faults may make it fail or take long.
+                // Promote in the background, because other faults may make the promotion fail or take a long
+                // time.
                 thread::spawn(move || client.promote(index));
             }
             Self::Blackout => servers.back_up(Hosts::new(Host::NATS))?,

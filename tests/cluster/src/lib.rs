@@ -1,5 +1,5 @@
-//! Breaks clusters on purpose, and checks that they keep what they acknowledged. `ci/cluster` starts it.
-//! Only Linux has the namespaces that this needs.
+//! Injects faults into clusters, and checks that no acknowledged event is lost. `ci/cluster` runs this crate.
+//! It needs Linux namespaces.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
@@ -97,7 +97,8 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
             upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, &new)
         }
         Task::Failover { times, machine, handover } => {
-            // Then only the next leader acknowledges what is sent to a standby.
+            // With redirects, a request sent to a standby is acknowledged only once that standby is the
+            // leader.
             programs.redirects = true;
             let mut servers = Servers::start(programs, Some(Network::new(0)?))?;
             failover::run(&mut servers, times, |leader| match (machine, handover) {

@@ -17,8 +17,8 @@ const SINGLE: u16 = 6;
 const BATCHES: u16 = 2;
 const BATCH: u32 = 200;
 
-/// The clients' timeout. With the pauses below, fewer events are published in any minute than the 100,000 for
-/// which keys are remembered.
+/// The clients' timeout. The delays below keep the load under 100,000 events per minute, which is the number
+/// of events whose idempotency keys the server remembers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After this long without an ack, the state of all nodes is logged.
@@ -68,8 +68,8 @@ impl Load {
         self.shared.abandoned.store(true, Ordering::Relaxed);
     }
 
-    /// Lets each client finish its request, and returns what clients and readers know, with the wrong
-    /// answers.
+    /// Waits for each client to finish its request. Returns the history that clients and readers observed,
+    /// and any invalid responses.
     pub(crate) fn stop(self) -> (History, Vec<String>) {
         self.shared.stops.store(true, Ordering::Relaxed);
         let requests = self.publishers.into_iter().map(|client| client.join().expect("no panic"));
@@ -91,7 +91,7 @@ fn publish(access: &Access, shared: &Shared, client: u16, seed: u64) -> Vec<Requ
     while !shared.stops.load(Ordering::Relaxed) {
         let mut request =
             Request { first: Event { client, number }, count: random.u32(1..=largest), told: None };
-        // Some clients never learn what became of their events.
+        // Some clients give up without knowing whether their events were stored.
         let gives_up =
             |answered: bool| shared.abandoned.load(Ordering::Relaxed) || !answered && random.u32(..20) == 0;
         let wrong = |text| {
@@ -114,7 +114,7 @@ fn follow(access: &Access, shared: &Shared, node: usize) -> Events {
     let mut events = Events::new();
     while !shared.stops.load(Ordering::Relaxed) {
         let from = events.last().map_or(0, |(sequence, _)| sequence + 1);
-        // A reader continues where it was, whatever ended its connection.
+        // A reader resumes at its last position, regardless of why its connection closed.
         let _ = connection.read(node, from, true, &mut events);
         thread::sleep(Duration::from_millis(50));
     }

@@ -1,8 +1,8 @@
 //! A network of hosts on this machine. Each host has a network namespace of its own with one interface, and
 //! all packets between hosts pass through this process, which can drop and delay them.
 //!
-//! The network is isolated, and leaves nothing behind: the kernel removes a namespace with its last process,
-//! and an interface with its file descriptor.
+//! The network is isolated and needs no cleanup. The kernel removes a namespace when its last process exits,
+//! and an interface when its file descriptor is closed.
 
 use std::collections::BinaryHeap;
 use std::fmt;
@@ -20,12 +20,12 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 /// The MTU. Jumbo frames use less CPU time.
 const MTU: u16 = 9_000;
 
-/// A host of the cluster, or the one of its clients.
+/// A host that runs either a server or the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Host(u8);
 
 impl Host {
-    /// Where the clients and the checker are: this process.
+    /// The host of the clients and the checker, which run in this process.
     pub(crate) const CLIENTS: Self = Self(0);
     /// The hosts of the `disruptor` nodes.
     pub(crate) const NODES: [Self; 3] = [Self(1), Self(2), Self(3)];
@@ -118,7 +118,8 @@ impl Network {
     /// Creates the network. `seed` chooses the packets that get lost.
     ///
     /// # Errors
-    /// Returns an error if this process isn't in a namespace without other networks, or may not create any.
+    /// Returns an error unless this process is in an isolated network namespace and is allowed to create
+    /// namespaces.
     pub(crate) fn new(seed: u64) -> io::Result<Self> {
         let interfaces = fs::read_to_string("/proc/thread-self/net/dev")?;
         if interfaces.lines().skip(2).any(|line| !line.trim_start().starts_with("lo:")) {
@@ -173,11 +174,11 @@ impl Network {
     }
 }
 
-/// Starts a thread that runs jobs, and returns what `begin` returns there.
+/// Starts a thread that runs jobs in the namespace that `begin` sets up. Returns the result of `begin`.
 fn host_thread<T: Send>(begin: impl FnOnce() -> io::Result<T> + Send) -> io::Result<(Sender<Job>, T)> {
     let (jobs, queue): (_, Receiver<Job>) = mpsc::channel();
-    // The thread outlives `begin`, so it can't borrow it: a scoped thread creates the lasting one, which
-    // inherits the namespace.
+    // The job thread outlives `begin`, so it can't borrow `begin`. Instead, a scoped thread runs `begin` and
+    // spawns the job thread, which inherits the namespace.
     let begun = thread::scope(|scope| {
         let begun = scope.spawn(move || {
             let begun = begin()?;
@@ -209,14 +210,15 @@ struct Switch {
 }
 
 impl Switch {
-    /// Passes on what a host sends, forever.
+    /// Forwards a host's outgoing packets, forever.
     fn forward(&self, from: Host, mut random: fastrand::Rng) {
         let mut packet = [0; MTU as usize];
         let mut sent = 0;
         loop {
             let Ok(length) = self.devices[from.index()].recv(&mut packet) else { return };
             let packet = &packet[..length];
-            // Only IPv4: its version is in the first four bits, its target in bytes 16 to 19.
+            // Forward only IPv4 packets. The IP version is in the first four bits, and the destination
+            // address in bytes 16 to 19.
             let Some(to) = packet.get(16..20).filter(|_| packet[0] >> 4 == 4).and_then(Host::from_address)
             else {
                 continue;
@@ -245,7 +247,7 @@ impl Switch {
     }
 
     fn deliver(&self, to: Host, packet: &[u8]) {
-        // An error is like a full queue of a real network: the packet is lost.
+        // On an error the packet is lost, as it would be at a full queue in a real network.
         let _ = self.devices[to.index()].send(packet);
     }
 

@@ -1,4 +1,4 @@
-//! Faults at random, from a seed.
+//! Generates a random fault schedule from a seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,19 +8,20 @@ use crate::network::{Condition, Effect, Host, Hosts};
 /// What goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fault {
-    /// SIGKILL; the programs start again at the end.
+    /// Sends SIGKILL. The processes are restarted when the fault ends.
     Kill(Hosts),
-    /// SIGSTOP, and SIGCONT at the end.
+    /// Sends SIGSTOP, and SIGCONT when the fault ends.
     Pause(Hosts),
     /// A machine loses power: its processes die, and peers don't even see their connections close.
     PowerOff(Hosts),
     Network(Condition),
     /// Not a fault: an operator makes this node the leader.
     Promote(Host),
-    /// At the end, all machines lose power, and their nats-servers lose everything written since the fault
-    /// began.
+    /// When the fault ends, all machines lose power, and their nats-servers lose everything written since the
+    /// fault began.
     Blackout,
-    /// A blackout of one machine, while another stalls. The third machine's nats-server was down all along.
+    /// One machine has a blackout while a second machine stalls. The third machine's nats-server is down
+    /// throughout.
     Rollback {
         forgets: usize,
         stalls: usize,
@@ -28,8 +29,8 @@ pub(crate) enum Fault {
     /// These nats-servers are killed, and start with empty stores.
     Wipe(Hosts),
     FullDisk(Host),
-    /// At the end, a node starts with the disk that `source` had at the beginning: its own backup, or a
-    /// clone.
+    /// When the fault ends, a node restarts with the disk that `source` had when the fault began. That disk
+    /// is either the node's own backup or a clone of another node.
     Restore {
         node: Host,
         source: Host,
@@ -90,8 +91,9 @@ pub(crate) struct Planned {
     pub(crate) fault: Fault,
 }
 
-/// Returns the faults of a seed. They come in groups of up to three that overlap, with calm between groups.
-/// After each group comes a fault that is [alone](Fault::is_alone), of each kind in turn.
+/// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
+/// quiet period between groups. Each group is followed by one fault that must run [alone](Fault::is_alone);
+/// these rotate through all kinds.
 pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
@@ -109,7 +111,7 @@ pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
             } else {
                 fault(&mut random)
             };
-            // A program can be killed or paused only once at a time.
+            // Faults that kill or pause the same process must not overlap.
             if !group.iter().any(|other| overlap(&other.fault, &fault)) {
                 group.push(Planned { begins, ends, fault });
             }

@@ -1,4 +1,5 @@
-//! A second pipeline that is deleted and created again. All nodes must end up with the last one alone.
+//! A second pipeline is repeatedly deleted and recreated. In the end, all nodes must have only its latest
+//! incarnation.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +14,7 @@ const EVENTS: u32 = 5;
 
 pub(crate) struct Recreated {
     client: Client,
-    /// How often it was created. Its events have that number as their client.
+    /// How many times the pipeline has been created. Its events use this number as their client ID.
     round: u16,
 }
 
@@ -22,7 +23,7 @@ impl Recreated {
         Self { client: Client::new(access, Duration::from_secs(20)).of("scratch"), round: 0 }
     }
 
-    /// Deletes the pipeline at a node, and creates it there with new events.
+    /// Deletes the pipeline through one node, recreates it through the same node, and publishes new events.
     pub(crate) fn again(&mut self, node: usize) -> io::Result<()> {
         self.round += 1;
         wait("the second pipeline to be deleted", || self.client.delete(node))?;

@@ -50,7 +50,7 @@ pub(crate) struct Access {
 }
 
 pub(crate) struct Servers {
-    /// Without a network, all servers share this machine's.
+    /// The simulated network. If `None`, all servers use this machine's network.
     network: Option<Network>,
     programs: Programs,
     access: Access,
@@ -146,7 +146,7 @@ impl Servers {
             for seed in Host::NODES.into_iter().filter(|seed| *seed != host) {
                 command.args(["--seed", &self.address(seed, 7_946)]);
             }
-            // The nearest first: the one on the node's own machine.
+            // List the nats-server on the node's own machine first.
             let first = Host::NODES.iter().position(|node| *node == host).unwrap_or(0);
             for index in first..first + 3 {
                 let nats = self.address(Host::NATS[index % 3], 4_222);
@@ -166,8 +166,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Waits a moment until a nats-server listens, as systemd does for the services after it. Otherwise the
-    /// node on the same machine would begin with a server elsewhere.
+    /// Waits briefly until a nats-server is listening, as systemd does before it starts dependent services.
+    /// Otherwise the node on the same machine would first connect to a remote nats-server.
     fn wait_for_port(&self, nats: Host) {
         let Ok(address) = self.address(nats, 4_222).parse() else { return };
         let start = Instant::now();
@@ -187,12 +187,12 @@ impl Servers {
         self.programs.directory.join(host.to_string())
     }
 
-    /// Sets the program that nodes run from their next start on.
+    /// Sets the binary that nodes will run after their next restart.
     pub(crate) fn set_program(&mut self, disruptor: &Path) {
         self.programs.disruptor = disruptor.to_owned();
     }
 
-    /// Stops the program of a host with SIGTERM, and waits for its end.
+    /// Sends SIGTERM to a host's server and waits for it to exit.
     pub(crate) fn stop(&mut self, host: Host) -> io::Result<()> {
         self.signal(Hosts::new([host]), Signal::SIGTERM)?;
         self.running
@@ -200,7 +200,7 @@ impl Servers {
             .try_for_each(|(_, mut it)| it.wait().map(drop))
     }
 
-    /// Ends the programs of these hosts at once, as a crash does.
+    /// Kills the servers on these hosts simultaneously, to simulate a crash.
     pub(crate) fn kill(&mut self, hosts: Hosts) -> io::Result<()> {
         // Send all signals first, so that no process sees another one exit.
         self.signal(hosts, Signal::SIGKILL)?;
@@ -211,7 +211,7 @@ impl Servers {
     }
 
     pub(crate) fn restart(&mut self, hosts: Hosts) -> io::Result<()> {
-        // Nodes have the lower numbers, and come after their nats-server.
+        // Nodes have lower host numbers than nats-servers, but must start after them.
         let mut hosts: Vec<_> = hosts.iter().collect();
         hosts.reverse();
         hosts.into_iter().try_for_each(|host| self.start_one(host))
@@ -237,7 +237,7 @@ impl Servers {
             .collect()
     }
 
-    /// Returns the servers that have ended by themselves since the last call, and starts them again.
+    /// Restarts and returns the servers that have exited on their own since the last call.
     pub(crate) fn ended(&mut self) -> io::Result<Vec<(Host, ExitStatus)>> {
         let mut ended = Vec::new();
         for (host, child) in &mut self.running {

@@ -1,4 +1,4 @@
-//! The speed of batches, for each kind of consistency.
+//! Measures batch throughput at each consistency level.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,12 +52,12 @@ pub(crate) struct Options {
     other_disk: Option<PathBuf>,
 }
 
-/// Prints the median rate of each consistency, and the median of its ratios to the first one.
+/// Prints the median rate of each consistency level, and its median ratio to the first level's rate.
 pub(crate) fn run(programs: &Programs, options: &Options) -> io::Result<()> {
     let mut rates = vec![Vec::new(); options.consistency.len()];
     for _ in 0..options.rounds {
         for (consistency, rates) in options.consistency.iter().zip(&mut rates) {
-            // On a thread of its own, so that the next servers begin with all cores.
+            // Use a new thread, so that the next round's servers don't inherit a restricted affinity.
             let turn = || turn(programs, options, consistency);
             rates.push(thread::scope(|scope| scope.spawn(turn).join().expect("no panic"))?);
         }

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use crate::network::{Host, Hosts};
 use crate::servers::Servers;
 
-/// The size of a node's disk while it isn't full. Only what is written takes memory.
+/// The size of a node's disk while it isn't full. Only written data uses memory.
 const DISK_BYTES: u64 = 4 << 30;
 
 /// Headroom added to a disk's used bytes before it is filled, because the node keeps writing meanwhile.
@@ -24,7 +24,7 @@ fn run(command: &mut Command) -> io::Result<String> {
     Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))))
 }
 
-/// Gives a node a file system of its own. It ends with the mount namespace of `ci/cluster`.
+/// Mounts a separate file system for a node. The mount disappears with the mount namespace of `ci/cluster`.
 pub(crate) fn mount(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let size = format!("size={DISK_BYTES}");
@@ -45,7 +45,7 @@ impl Servers {
         self.data(host).with_extension("backup")
     }
 
-    /// Copies what is on the disks of these hosts at one moment.
+    /// Takes a point-in-time copy of these hosts' disks.
     pub(crate) fn back_up(&self, hosts: Hosts) -> io::Result<()> {
         self.signal(hosts, Signal::SIGSTOP)?;
         let copied = hosts.iter().try_for_each(|host| copy(&self.data(host), &self.backup(host)));
@@ -61,7 +61,7 @@ impl Servers {
         })
     }
 
-    /// Gives a host that doesn't run the [backup](Self::back_up) of `source` as its disk.
+    /// Replaces a stopped host's disk with the [backup](Self::back_up) of `source`.
     pub(crate) fn restore(&self, host: Host, source: Host) -> io::Result<()> {
         self.wipe(host)?;
         copy(&self.backup(source), &self.data(host))?;

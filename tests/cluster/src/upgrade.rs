@@ -23,7 +23,7 @@ pub(crate) fn run(servers: &mut Servers, new: &Path) -> io::Result<bool> {
         println!("upgrade {node}");
         servers.stop(node)?;
         servers.restart(Hosts::new([node]))?;
-        // Old and new servers follow each other.
+        // Make each node the leader in turn, so that old servers replicate from new servers and vice versa.
         for leader in 0..3 {
             wait("a handover", || client.promote(leader))?;
             settle(&client, &load)?;

@@ -118,8 +118,8 @@ fn metrics_have_types_labels_and_values() {
             assert_eq!(scrape.value(series), value, "{series}");
         }
 
-        // There is a bucket for each power of two up to the ring. Counts never decrease, and the last bucket
-        // has all batches.
+        // There is a bucket for each power of two up to the ring size. Counts are cumulative, so the last
+        // bucket includes all batches.
         let last = monitor.snapshot().stages[1].counters.clone();
         let mut before = 0.0;
         for bound in ["1.0", "2.0", "4.0", "8.0", "16.0", "+Inf"] {

@@ -12,7 +12,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 /// All recorded events, one line each.
 static RECORDED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Records the events of pipelines whose names begin with `traced`, and panics at those of `panics`.
+/// Records trace events from pipelines whose names begin with `traced`. Panics on trace events from the
+/// pipeline `panics`.
 struct Recorder;
 
 /// An event as a line: its message, then its fields.

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::sync::Mutex;
 
-/// Writes each line by a closure.
+/// Passes each line to a closure.
 struct Lines<F>(F);
 
 impl<F: FnMut(&str)> Write for Lines<F> {
@@ -18,7 +18,7 @@ impl<F: FnMut(&str)> Write for Lines<F> {
     }
 }
 
-/// Makes this closure the log of the whole process.
+/// Installs this closure as the process-wide log writer.
 ///
 /// # Panics
 /// If there is a global subscriber already.

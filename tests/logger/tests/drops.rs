@@ -1,4 +1,5 @@
-//! A log pipeline that drops lines when its ring is full, and whose reports of that go to the same log.
+//! A logging pipeline that drops lines when its ring is full. Its reports of dropped lines go to the same
+//! log.
 
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
@@ -27,8 +28,8 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         let is_open = Arc::new(OnceLock::new());
         let has_opened = Arc::clone(&is_open);
         log_by(move |line| {
-            // Reports are emitted when the ring is full, and each dropped report doubles the time until the
-            // next. So once the stage runs, reports wait for room.
+            // Reports are emitted when the ring is full, and each dropped report doubles the delay before the
+            // next report. So once the stage is running, publish reports with a blocking call.
             if has_opened.get().is_some() && line.contains("dropped=") {
                 _ = producer.publish(|event| line.clone_into(event));
             } else {

@@ -1,4 +1,4 @@
-//! A log pipeline that skips lines that it can't write, and whose reports of that go to the same log.
+//! A logging pipeline that skips lines it can't write. Its reports of skipped lines go to the same log.
 
 use std::thread;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use disruptor_pipeline::disruptor;
 use logger::log_by;
 use testkit::within;
 
-/// Each report quotes the error, so it is also a line that can't be written.
+/// Each report quotes the error, so writing the report fails too.
 #[test]
 fn a_log_that_reports_its_own_skipped_lines_does_not_hang() {
     within("a log that skips lines", || {
@@ -27,7 +27,8 @@ fn a_log_that_reports_its_own_skipped_lines_does_not_hang() {
         let skipped = || monitor.stage("write").expect("a stage").skipped;
 
         tracing::info!("disk full");
-        // These are the line, its report, and the report of that report. Then the reports stop.
+        // Three lines are skipped: the original line, its report, and the report about that report. No
+        // further reports follow.
         while skipped() < 3 {
             thread::sleep(Duration::from_millis(1));
         }

@@ -1,5 +1,5 @@
-//! Every stage sees each event once, in order, and after all stages before it: in three graphs, with every
-//! wait strategy, with one producer and four, and in rings of 1, 2, 64 and 65,536 slots.
+//! Checks that every stage sees each event once, in order, and after all its upstream stages. The tests cover
+//! three graphs, every wait strategy, one and four producers, and rings of 1, 2, 64 and 65,536 slots.
 #![cfg(test)]
 #![forbid(unsafe_code)]
 
@@ -15,10 +15,10 @@ use common::within;
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Batch, Sequence, disruptor};
 
-/// The number of producers in pipelines with several.
+/// The number of producers in multi-producer pipelines.
 const PRODUCERS: i64 = 4;
 
-/// The producer of an event and its number there.
+/// An event's producer and per-producer counter.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sent {
     by: usize,
@@ -31,7 +31,8 @@ trait MarkedEvent {
     fn send(&mut self, by: usize, number: i64);
 }
 
-/// Declares an event with a mark for each stage, in which the stage stores the sequence that it has handled.
+/// Declares an event type with one marker field per stage. A stage stores the sequence it has handled in its
+/// marker.
 macro_rules! event {
     ($name:ident: $($mark:ident)*) => {
         struct $name {
@@ -58,15 +59,15 @@ event!(Diamond: a b c d);
 event!(Crossed: a b d e f);
 event!(Chain: s0 s1 s2 s3 s4 s5 s6 s7 s8 s9 s10 s11);
 
-/// Asserts what a stage must see. It also counts outside the events, so that old marks in a slot can't hide
-/// an error.
+/// Checks the events that a stage sees. It also keeps counters outside the ring, so that stale markers in a
+/// slot can't hide an error.
 struct Witness<const STAGES: usize> {
     stage: usize,
     upstreams: &'static [usize],
     ring: Sequence,
     next: Sequence,
-    /// The number of events that each stage has handled. All accesses are relaxed, so that they don't add an
-    /// order that the pipeline lacks.
+    /// The number of events that each stage has handled. All accesses are relaxed, so that they can't mask
+    /// missing synchronization in the pipeline.
     handled: Arc<[AtomicI64; STAGES]>,
 }
 
@@ -182,7 +183,7 @@ macro_rules! diamond {
     }};
 }
 
-// This graph can't be built from series and parallels alone: `d` waits for `a` and `b`, `e` only for `b`.
+// This graph isn't series-parallel: `d` waits for `a` and `b`, but `e` waits only for `b`.
 macro_rules! crossed {
     ($wait:expr, $producers:ident, $ring:tt, $events:expr) => {{
         let upstreams: [&[usize]; 5] = [&[], &[], &[0, 1], &[1], &[2, 3]];
@@ -246,7 +247,7 @@ macro_rules! chain {
     }};
 }
 
-/// Runs one pipeline at a time, because two that spin would take each other's cores.
+/// Runs one pipeline at a time, because two spinning pipelines would compete for cores.
 static ALONE: Mutex<()> = Mutex::new(());
 
 /// Runs a graph with one wait strategy in each ring, with one producer and with several.
@@ -265,8 +266,9 @@ macro_rules! rings {
     )*};
 }
 
-/// Returns the number of events: a million in the larger rings, fewer where each hand-over takes a turn of
-/// the scheduler. All tests of this file then take less than two minutes on two loaded cores.
+/// Returns the number of events to publish: a million for the larger rings, and fewer for rings where each
+/// hand-over needs a context switch. With these counts, this file's tests take under two minutes on two busy
+/// cores.
 const fn events(ring: usize) -> i64 {
     match ring {
         1 => 1_000,
@@ -275,7 +277,7 @@ const fn events(ring: usize) -> i64 {
     }
 }
 
-// Each graph is a function, so that the compiler builds it once for each combined type of wait strategies.
+// Each graph is a function, so that the compiler instantiates it only once per group of wait strategies.
 
 fn a_diamond_keeps_its_order(wait: impl Wait + Clone) {
     rings!(diamond, wait);

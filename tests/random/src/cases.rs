@@ -2,8 +2,8 @@
 
 use proptest::test_runner::Config;
 
-/// Runs `cases` cases, or as many as `PROPTEST_CASES` says. It stores no failing cases; add a test for each
-/// of them.
+/// Runs `cases` cases, unless `PROPTEST_CASES` overrides the number. Failing cases aren't persisted, so add a
+/// regression test for each failure.
 pub(crate) fn config(cases: u32) -> Config {
     let said = std::env::var("PROPTEST_CASES").ok().and_then(|said| said.parse().ok());
     Config {

@@ -1,5 +1,5 @@
-//! Tasks that publish, on tokio: with free slots and without, from one producer and from several, cancelled,
-//! and ended by another thread. `polls` has the tasks that poll.
+//! Tests publishing from tokio tasks: with a free or full ring, with one or several producers, with
+//! cancellation, and with shutdown from another thread. Polling from tasks is tested in `polls`.
 
 mod ended;
 mod polls;
@@ -296,8 +296,8 @@ fn many_tasks_publish_from_two_threads() {
     many!(2, disruptor_pipeline::wait::PhasedBackoff::before(disruptor_pipeline::wait::Blocking::default()));
 }
 
-/// This includes wait strategies whose threads wake others without a fence, and some that would wake by
-/// themselves.
+/// This includes wait strategies that wake other threads without a fence, and strategies that need no
+/// wake-up.
 #[test]
 fn tasks_wake_with_every_wait_strategy_of_their_producers() {
     many!(2, disruptor_pipeline::wait::LiteBlocking::default());
@@ -343,7 +343,7 @@ fn threads_and_tasks_can_wait_on_one_ring() {
     });
 }
 
-/// Executors with several threads need this.
+/// Multi-threaded executors require `Send` futures.
 #[test]
 fn publish_futures_are_send() {
     fn sent<T: Send>(future: T) -> T {
@@ -440,7 +440,8 @@ fn built_producers_publish_from_tasks() {
         assert_eq!(seen.load(Ordering::Relaxed), 1_500);
     });
 
-    // Without wake-ups, the call returns the producer and explains what to do.
+    // If wake-ups aren't enabled, the call fails with an error that contains the producer and explains the
+    // fix.
     let mut builder = disruptor_pipeline::Builder::single(4, i64::default);
     builder.handle_events_with([Stage::new("work", |_: &i64, _: i64, _: bool| {})]);
     let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");

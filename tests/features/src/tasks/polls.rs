@@ -107,7 +107,7 @@ fn a_task_can_await_a_declared_poller() {
                         }
                     })
                 });
-                // First the release wakes the task, later the upstream stage.
+                // The task is first woken by the poller's release, and later by the upstream stage.
                 std::thread::sleep(Duration::from_millis(10));
                 producer.publish(|event| *event = 0).expect("open");
                 drop(gone);

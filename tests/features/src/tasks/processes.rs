@@ -1,5 +1,5 @@
-//! Tasks on both ends of a ring in shared memory. Each end has its own mapping and its own thread for
-//! wake-ups from the other end, as in two processes.
+//! Tasks at both ends of a shared-memory ring. As with two processes, each end has its own mapping and its
+//! own thread that receives wake-ups from the other end.
 
 use std::time::Duration;
 

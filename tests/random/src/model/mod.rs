@@ -94,7 +94,7 @@ macro_rules! perform_op {
     }};
 }
 
-/// Performs random operations in a pipeline and in the model, and compares them after each.
+/// Applies random operations to a pipeline and to the model, and compares the two after each operation.
 macro_rules! against_a_model {
     ($producers:ident, $ring:tt) => {
         let ops = prop::collection::vec((0..4_usize, Op::any()), 1..60);

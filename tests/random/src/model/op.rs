@@ -159,7 +159,7 @@ impl Outcome {
     }
 }
 
-/// Implements `From` for each type of result, so that each call in `perform!` is one word.
+/// Implements `From` for each result type, which keeps the calls in `perform_op!` short.
 macro_rules! told {
     ($($kind:ty: $error:ty => $from:expr;)*) => {$(
         impl From<Result<$kind, $error>> for Outcome {

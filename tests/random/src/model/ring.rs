@@ -42,7 +42,7 @@ pub(crate) struct Model {
     waiting: VecDeque<Slot>,
     /// The first sequence of `waiting`.
     cursor: Sequence,
-    /// A lasting identity for each producer.
+    /// A stable ID for each producer.
     producers: Vec<usize>,
     born: usize,
     pub(crate) value: i64,
@@ -142,7 +142,7 @@ impl Model {
             return Some(Outcome::TooLarge(TooLarge { requested: count, ring: self.ring }));
         }
         let one = matches!(op, Op::One { .. } | Op::With { .. });
-        // This comes before any change, because the operation isn't performed if it can't succeed.
+        // Check this before changing the model, because an operation that can't succeed isn't performed.
         if matches!(how, WhenFull::Wait | WhenFull::Within) && !self.can_become_free(by, count) {
             return None;
         }

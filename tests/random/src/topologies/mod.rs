@@ -1,5 +1,6 @@
-//! Random topologies. Every stage sees each published event once, whole, in order and after all stages before
-//! it, unless one of those withholds it; and no producer overwrites a slot that a stage still needs.
+//! Tests random topologies. Every stage must see each published event once, intact, in order and after its
+//! upstream stages, unless an upstream stage withholds the event. No producer may overwrite a slot that a
+//! stage still needs.
 //!
 //! The graphs are acyclic, with random filters, waits, batch limits, pools, producers, rings and first
 //! sequences. Half of the claims are aborted.
@@ -45,7 +46,7 @@ macro_rules! with_wait {
     }};
 }
 
-/// Published sequences, each with its producer and its number there.
+/// Published sequences, each with its producer and per-producer counter.
 type Published = Vec<(Sequence, (usize, u64))>;
 
 /// Adds the stages to the builder. Returns the logs of what they see.

@@ -80,7 +80,7 @@ impl Filtering {
 }
 
 impl Scenario {
-    /// Returns whether a stage sees an event, which no stage before it may withhold.
+    /// Returns whether a stage sees an event, which is true if no upstream stage withholds it.
     pub(crate) fn sees(&self, stage: usize, sequence: Sequence) -> bool {
         !self.before(stage).into_iter().any(|before| self.withholds(before, sequence))
     }

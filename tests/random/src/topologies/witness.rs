@@ -9,11 +9,11 @@ use disruptor_pipeline::{Handler, HandlerResult, Sequence};
 
 use super::scenario::{STAGES, Scenario};
 
-/// What a stage has seen: sequences, each with its producer and its number there.
+/// The sequences that a stage has seen, each with its producer and per-producer counter.
 pub(crate) type Log = Arc<Mutex<Vec<(Sequence, (usize, u64))>>>;
 
-/// An event with a mark for each stage, in which the stage stores the sequence that it has handled. All
-/// accesses are relaxed, so that the marks don't add an order that the pipeline lacks.
+/// An event with one marker per stage. A stage stores the sequence it has handled in its marker. All accesses
+/// are relaxed, so that they can't mask missing synchronization in the pipeline.
 pub(crate) struct Event {
     sequence: Sequence,
     id: (usize, u64),
