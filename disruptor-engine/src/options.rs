@@ -52,8 +52,8 @@ impl Options {
         Self::default()
     }
 
-    /// Sets the number of slots in the ring, a power of two. That many events can wait for the disk before
-    /// publishers wait.
+    /// Sets the number of slots in the ring, a power of two. Publishers block once that many events are
+    /// waiting to be written to disk.
     pub fn ring(self, slots: usize) -> Self {
         Self { ring: slots, ..self }
     }
@@ -85,8 +85,8 @@ impl Options {
         Self { segment_size: bytes, ..self }
     }
 
-    /// Sets the sequence of a new stream's first event. The default is 0. A replica starts at the first event
-    /// that its leader still has.
+    /// Sets the sequence of a new stream's first event. The default is 0. A replica starts at the oldest
+    /// event that its leader retains.
     pub fn first_sequence(self, sequence: Sequence) -> Self {
         Self { first_sequence: sequence, ..self }
     }
@@ -103,15 +103,16 @@ impl Options {
         Self { keep_at_most: bytes, ..self }
     }
 
-    /// Sets the order of named consumers, in the notation of `disruptor!`: `"< risk -> (book, audit) >"`.
-    /// `book` gets an event after `risk` has handled it, and never if `risk` has rejected it.
+    /// Sets the order of named consumers, in the notation of `disruptor!`: `"< risk -> (book, audit) >"`. In
+    /// this example, `book` receives an event only after `risk` has handled it. Events that `risk` rejects
+    /// never reach `book`.
     pub fn order(self, chains: impl Into<String>) -> Self {
         Self { order: Some(chains.into()), ..self }
     }
 
-    /// Commits an event only once this named consumer has handled it, too. The consumer must be a
+    /// Delays the commit of each event until this named consumer has handled it. The consumer must be a
     /// [`Source`](crate::replica::Source), which reads events as soon as they are on disk. All other
-    /// consumers see an event when it is committed.
+    /// consumers see an event only once it is committed.
     pub fn commit_after(self, consumer: impl Into<String>) -> Self {
         Self { commit_after: Some(consumer.into()), ..self }
     }
@@ -123,12 +124,12 @@ impl Options {
     }
 
     /// Sets how often the positions of named consumers are stored. The default is every second. After a
-    /// crash, a consumer gets the events since its last stored position again.
+    /// crash, the events since a consumer's last stored position are redelivered.
     pub fn position_interval(self, interval: Duration) -> Self {
         Self { position_interval: interval, ..self }
     }
 
-    /// Sets how the thread that writes the journal waits for events, and publishers for a free slot. The
+    /// Sets how the journal's writer thread waits for events, and how publishers wait for a free slot. The
     /// default is [`WaitStrategy::Blocking`].
     pub fn wait(self, wait: WaitStrategy) -> Self {
         Self { wait, ..self }

@@ -37,7 +37,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Opens the stream in this directory, to read it from a sequence on.
+    /// Opens the stream in this directory for reading, starting at the sequence `from`.
     ///
     /// # Errors
     /// Returns [`ConsumeError::Gone`] if retention has removed the event, and other errors if the stream

@@ -1,7 +1,7 @@
 //! Waits in an async task for room in a full ring.
 //!
-//! Most wait strategies don't wake producers, and lanes never do, so the task retries on a timer. That needs
-//! no support from the executor, and costs nothing while there is room.
+//! Most wait strategies don't wake producers, and lanes never do, so the task retries on a timer. The timer
+//! needs no support from the executor, and costs nothing while the ring has free slots.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) async fn wait_for_room<T>(mut attempt: impl FnMut() -> Option<T>) -> 
     }
 }
 
-/// Returns the result of an attempt, unless the ring had no room.
+/// Returns the result of an attempt, or `None` if the ring was full.
 pub(crate) fn unless_full<T>(result: Result<T, PublishError>) -> Option<Result<T, PublishError>> {
     (!matches!(result, Err(PublishError::Full))).then_some(result)
 }

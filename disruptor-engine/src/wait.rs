@@ -49,7 +49,8 @@ impl WaitStrategy {
     }
 }
 
-/// Converts from and to the type of the REST API, which a build without `config` doesn't have.
+/// Converts to and from the corresponding type of the REST API. That type only exists in builds with the
+/// feature `config`.
 macro_rules! same_as_api {
     ($($name:ident),*) => {
         #[cfg(feature = "config")]

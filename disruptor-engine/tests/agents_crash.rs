@@ -1,5 +1,5 @@
-//! Kills the process of an engine at any step, on a simulated disk that loses everything that was never
-//! synced. The next start must lead to the same messages and states as an undisturbed run.
+//! Kills an engine's process at any step, on a simulated disk that loses all unsynced writes. After a
+//! restart, the engine must produce the same messages and states as an undisturbed run.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +10,12 @@ use disruptor_crash::{Harness, Run, directory};
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Message, Options, Start};
 use testkit::{LONG, Patience};
 
-/// Messages below this number come from outside. Each leads to one that is `OWN` higher.
+/// Messages below this number are published by the test. For each of them, an agent publishes a message that
+/// is `OWN` higher.
 const OWN: u64 = 1_000;
 const MESSAGES: u64 = 120;
 
-/// Adds all messages, and shows the sum.
+/// Adds up all messages, and exposes the sum to the test.
 struct Sum(u64, Arc<AtomicU64>);
 
 impl Agent<u64> for Sum {
@@ -35,8 +36,8 @@ impl Agent<u64> for Sum {
     }
 }
 
-/// Starts the engine, publishes what isn't published yet, and waits until all messages are handled. Returns
-/// the sum of all messages.
+/// Starts the engine, publishes the messages that are still missing, and waits until all messages are
+/// handled. Returns the sum of all messages.
 fn work(directory: &Path) -> Result<u64, BoxError> {
     let options = Options::new().segment_size(16 << 10).max_event(4 << 10).ring(32).window(8 << 10);
     let sum = Arc::new(AtomicU64::new(0));

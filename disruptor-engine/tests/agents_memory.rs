@@ -18,7 +18,7 @@ fn engine() -> EngineBuilder<u64> {
     Engine::builder().ring(16).wait(Blocking::default())
 }
 
-/// An agent that sends what it gets.
+/// An agent that forwards each message to a channel.
 fn reporter(name: &str) -> (AgentOptions<u64>, Receiver<u64>) {
     let (sender, receiver) = channel();
     let send = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
@@ -49,7 +49,7 @@ fn agents_in_memory_get_what_they_accept_in_order_and_stop_handles_the_rest() {
     });
 }
 
-/// Fails at some messages, by error and by panic, and has state.
+/// A stateful agent that fails on some messages, either with an error or with a panic.
 struct Moody {
     sum: u64,
     failures: Arc<AtomicU64>,
@@ -58,7 +58,7 @@ struct Moody {
 
 impl Agent<u64> for Moody {
     fn handle(&mut self, number: &u64, _: &mut Context<'_, u64>) -> Result<(), BoxError> {
-        // Each third message fails once, each ninth by a panic.
+        // Every third message fails once. For every ninth message, the failure is a panic.
         if number.is_multiple_of(3) && self.failures.swap(*number, Ordering::Relaxed) != *number {
             assert!(!number.is_multiple_of(9), "moody");
             return Err("moody".into());
@@ -165,7 +165,7 @@ fn agents_publish_to_a_full_ring_through_their_outbox_and_nothing_twice() {
         let double = double.accepts(|n| *n < 1_000).pauses(Duration::ZERO, Duration::ZERO);
         let (all, every) = reporter("all");
         let mut engine = engine().agent(double).agent(all).start().expect("started");
-        // The ring has 16 slots, and its agents publish twice as much as they get.
+        // The ring has 16 slots, and the agents publish twice as many messages as they receive.
         engine.publisher().publish_batch(100..400).expect("published");
         engine.stop(LONG).expect("nobody is busy");
         let mut seen: Vec<_> = every.iter().collect();
@@ -178,7 +178,7 @@ fn agents_publish_to_a_full_ring_through_their_outbox_and_nothing_twice() {
 #[test]
 fn an_outbox_that_is_full_drops_or_fails_as_declared() {
     within("an outbox that is full drops or fails as declared", || {
-        // Each message leads to 40 more, and the ring and the outbox have room for 20.
+        // Each message causes 40 more, but the ring and the outbox only have room for 20.
         let burst = |name: &str, when_full| {
             let publish = |number: &u64, context: &mut Context<'_, u64>| {
                 (0..40).try_for_each(|_| context.publish(number + 1))?;

@@ -36,7 +36,7 @@ fn agents_run_on_the_cores_that_the_file_names() {
         let agent = AgentOptions::stateless("risk", move |_: &u64, _: &mut Context<'_, u64>| {
             Ok(sender.send(allowed_cores())?)
         });
-        // The agent's own table wins over `defaults`, and both win over the program.
+        // The agent's own table overrides `defaults`, and both override the settings in the program.
         let config = format!(
             "huge_pages = true\n[defaults]\ncores = \"{core}\"\n[agents.risk]\nattempts = \
         2\n"

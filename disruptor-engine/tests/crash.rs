@@ -1,5 +1,4 @@
-//! Kills the process of a stream at any step, on a simulated disk that loses everything that was never
-//! synced.
+//! Kills a stream's process at any step, on a simulated disk that loses all unsynced writes.
 
 use std::ops::Range;
 use std::path::Path;
@@ -17,7 +16,8 @@ fn open(directory: &Path) -> Result<Stream, Error> {
     options.open(directory.join("stream"))
 }
 
-/// The child's work: two publishers and a named consumer, which report what they rely on.
+/// The child process runs two publishers and a named consumer. They report the events that they consider
+/// committed or handled.
 #[test]
 fn child() {
     let Some(directory) = directory() else { return };
@@ -44,7 +44,7 @@ fn child() {
     });
 }
 
-/// Returns the sequences that the child reported with this word, each with the rest of its line.
+/// Returns the sequences that the child reported under this keyword, each with the rest of its line.
 fn reported<'a>(run: &'a Run, word: &'a str) -> impl Iterator<Item = (Sequence, &'a str)> {
     let lines = run.told.iter().filter_map(move |line| line.strip_prefix(word)?.strip_prefix(' '));
     lines.map(|line| {
@@ -74,7 +74,7 @@ fn check(run: &Run) -> Result<(), String> {
             return Err(format!("events of publisher {name} are lost, doubled or out of order: {events:?}"));
         }
     }
-    // Handled events must have been committed, and the consumer must go on without a gap.
+    // Handled events must have been committed, and the consumer must resume without a gap.
     let handled = reported(run, "handled").map(|(sequence, _)| sequence);
     let handled: Range<Sequence> = 0..handled.enumerate().try_fold(0, |next, (place, sequence)| {
         let due = place as Sequence;
@@ -95,7 +95,7 @@ fn committed_events_and_positions_survive_a_kill_at_every_step() {
     assert!(report.kills > 50, "{report:?}");
 }
 
-/// `DISRUPTOR_CRASH_RUNS=1000` sets the number of runs, `DISRUPTOR_CRASH_SEED` chooses others.
+/// `DISRUPTOR_CRASH_RUNS=1000` sets the number of runs. `DISRUPTOR_CRASH_SEED` selects different random runs.
 #[test]
 fn committed_events_and_positions_survive_random_kills() {
     let number =

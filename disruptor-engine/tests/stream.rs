@@ -262,7 +262,7 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
         let stream = small().keep(Retention::Size(0)).open(scratch.path().join("free")).expect("opened");
         fill(&stream);
         let mut consumer = stream.consumer(Start::At(0));
-        // Retention runs in the background, so the start may move again.
+        // Retention runs in the background, so the first sequence may advance again.
         let mut start = 0;
         let read = loop {
             match consumer.next() {
@@ -333,7 +333,7 @@ fn back_pressure_refuses_events_until_the_consumer_catches_up() {
         let mut publisher = stream.publisher();
         let ended = loop {
             match publisher.try_publish("x") {
-                // The ring may also be full for a moment while the disk works.
+                // The ring may also be full briefly while a write is in progress.
                 Err(PublishError::Full) if stream.committed() <= 10 => {
                     thread::sleep(Duration::from_micros(100))
                 }

@@ -1,4 +1,4 @@
-//! A stream whose disk refuses to write for a while.
+//! A stream whose disk fails all writes for a while.
 
 use std::thread;
 use std::time::Duration;
@@ -66,7 +66,8 @@ fn messages_of_agents_are_published_again_if_the_journal_loses_them() {
         let mut consumer = engine.stream().expect("it is durable").consumer(Start::First);
         for number in 0..60 {
             if number % 10 == 5 {
-                // Some writes succeed first, so that any message may be the lost one.
+                // Some writes succeed before the failure, so that any of the messages may be the one that is
+                // lost.
                 fail(scratch.path(), "frame.write.before", number / 10, ENOSPC);
             }
             let id = number.to_string();

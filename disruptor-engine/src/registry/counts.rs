@@ -1,9 +1,9 @@
-//! What became of the events before a consumer's position.
+//! Counts the outcomes of the events before a consumer's position.
 
 use disruptor_runtime::Sequence;
 
-/// What became of every event before a supervised consumer's position. The counts are stored with the
-/// position, and add up to it.
+/// The number of events with each outcome before a supervised consumer's position. The counts are stored with
+/// the position, and their sum equals the position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -16,7 +16,7 @@ pub struct Counts {
     pub rejected: u64,
     /// Moved to the dead letters.
     pub dead: u64,
-    /// Removed by retention before the consumer got them.
+    /// Removed by retention before the consumer received them.
     pub expired: u64,
     /// Handled while no counts were kept.
     pub uncounted: u64,
@@ -36,7 +36,7 @@ impl Counts {
         self.numbers().iter().sum()
     }
 
-    /// Returns the counts for a position that may have moved without them.
+    /// Adjusts the counts to a position that may have moved while no counts were kept.
     pub(crate) fn fit(self, position: Sequence) -> Self {
         let position = position.unsigned_abs();
         match position.checked_sub(self.total()) {

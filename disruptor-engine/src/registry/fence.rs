@@ -1,7 +1,8 @@
 //! Keeps consumers that outlive their stream from overwriting the files of its next owner.
 //!
-//! While a stream is open, the journal's lock excludes other owners. Afterwards its consumers may still store
-//! what they have handled, but only while the file `owner` has the token that was written at opening.
+//! While a stream is open, the journal's lock excludes other owners. After the stream is closed, its
+//! consumers may still store their progress. They may do so only while the file `owner` still holds the token
+//! that was written when the stream was opened.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +16,7 @@ use crate::Error;
 #[derive(Debug)]
 pub(crate) struct Fence {
     path: PathBuf,
-    /// Held for reading during each write, so that closing waits for it.
+    /// Each write holds the read lock, so that closing the stream waits for writes in progress.
     access: RwLock<Access>,
 }
 
@@ -43,11 +44,11 @@ impl Drop for Locked {
 }
 
 impl Fence {
-    /// Takes over from the previous owner, after its write in progress.
+    /// Takes over from the previous owner, after waiting for any write that it has in progress.
     pub(super) fn take_over(stream: &Path) -> Self {
         let (path, token) = (stream.join("owner"), fastrand::u64(..).to_le_bytes());
-        // A full disk must not keep the stream from opening. Without a token, nothing is written after it
-        // closes.
+        // A full disk must not prevent the stream from opening. If the token can't be written, consumers
+        // write nothing after the stream is closed.
         let written = Locked::open(&path, true).and_then(|file| file.0.write_all_at(&token, 0));
         Self { path, access: RwLock::new(Access { is_open: true, token: written.ok().map(|()| token) }) }
     }

@@ -49,24 +49,24 @@ pub(crate) struct Named {
     pub(crate) name: String,
     directory: PathBuf,
     fence: Arc<Fence>,
-    /// Held while a supervisor moves the position, so that both are read together.
+    /// Held while a supervisor moves the position, so that readers see matching position and counts.
     counts: Mutex<Counts>,
     /// Every event below this sequence is handled. The value is -1 until the consumer starts.
     position: AtomicI64,
     /// The position that a restart continues from. The value is -1 until the consumer starts.
     stored_position: AtomicI64,
-    /// The first event that isn't part of the saved state, or the highest sequence if there is no state.
+    /// The first event that the saved state doesn't include, or the maximum sequence if there is no state.
     snapshot: AtomicI64,
-    /// How often a state was saved since the stream was opened.
+    /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
-    /// Held while a state is saved: threads may save the same note at once.
+    /// Held while a state is saved, because several threads may save the same note concurrently.
     saving: Mutex<()>,
     pub(crate) is_reading: AtomicBool,
     stored: Mutex<Record>,
     pub(crate) exceptions: Mutex<Exceptions>,
     /// The consumers directly upstream.
     pub(crate) before: Vec<Arc<Named>>,
-    /// The number of events that it may be behind before the journal waits for it.
+    /// The number of events by which this consumer may lag before the journal blocks.
     pub(crate) max_lag: AtomicI64,
 }
 
@@ -127,8 +127,8 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Returns the outcomes from `from` to the position or to `limit`, up to about `max_bytes`, and the
-    /// sequence at which they end. The counts follow them if that is the position.
+    /// Exports the outcomes from `from` up to the position or `limit`, at most about `max_bytes` of them.
+    /// Also returns the sequence at which they end. If they end at the position, the counts are appended.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -152,13 +152,13 @@ impl Named {
         Ok(())
     }
 
-    /// Writes a position so that it survives the end of the process, without waiting for the disk.
+    /// Writes a position without syncing it. It survives the exit of the process.
     pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
         let stored = lock(&self.stored);
         self.fence.guard(|| stored.write_unsynced(position))
     }
 
-    /// Syncs the exceptions, and then stores the position above them.
+    /// Syncs the exceptions, and then stores the position that covers them.
     pub(crate) fn store(&self) -> Result<(), Error> {
         let mut stored = lock(&self.stored);
         let Some((position, counts)) = self.counts() else { return Ok(()) };
@@ -199,13 +199,13 @@ impl Named {
         Ok(())
     }
 
-    /// Returns how often a state was saved since the stream was opened.
+    /// Returns the number of times that the state was saved since the stream was opened.
     pub(crate) fn saves(&self) -> u64 {
         // Relaxed: the state is in a file.
         self.saves.load(Ordering::Relaxed)
     }
 
-    /// Returns the first event that isn't part of the saved state, and the state.
+    /// Returns the saved state, and the first event that it doesn't include.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         let path = self.snapshot_path();
         let Some(mut contents) = files::read(&path)? else { return Ok(None) };
@@ -223,7 +223,7 @@ impl Named {
         Some(stored.min(self.snapshot.load(Ordering::Relaxed)))
     }
 
-    /// Returns the directly or indirectly upstream consumer that withholds this event.
+    /// Returns the upstream consumer, direct or indirect, that withholds this event.
     pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
         self.before.iter().find_map(|before| {
             let exceptions = lock(&before.exceptions);
@@ -240,8 +240,8 @@ impl Named {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Rolls back everything from this sequence on, because those events were truncated. A saved state that
-    /// includes one of them is removed, and the consumer starts over.
+    /// Rolls back everything from this sequence on, because those events were truncated. If the saved state
+    /// includes a truncated event, the state is removed and the consumer starts over.
     pub(crate) fn cut(&self, to: Sequence, first: Sequence) -> Result<(), Error> {
         lock(&self.exceptions).forget_from(to)?;
         if self.snapshot().is_some_and(|next| next > to) {
@@ -303,7 +303,7 @@ impl Consumers {
         Ok(Self { directory, fence, by_name: RwLock::new(by_name) })
     }
 
-    /// Returns the consumer with this name, which may be new, and marks it as reading.
+    /// Returns the consumer with this name, creating it if needed, and marks it as reading.
     pub(crate) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         let consumer = self.find_or_add(&mut by_name, name)?;
@@ -314,7 +314,7 @@ impl Consumers {
         Ok(consumer)
     }
 
-    /// Returns the consumer with this name, which may be new.
+    /// Returns the consumer with this name, creating it if needed.
     pub(crate) fn get_or_add(&self, name: &str) -> Result<Arc<Named>, Error> {
         self.find_or_add(&mut self.by_name.write().unwrap_or_else(PoisonError::into_inner), name)
     }
@@ -349,7 +349,7 @@ impl Consumers {
         by_name.values().filter(|consumer| !is_note(consumer)).map(info).collect()
     }
 
-    /// Returns the first event that any consumer may need, also after a restart.
+    /// Returns the first event that any consumer may need, now or after a restart.
     pub(crate) fn needed(&self) -> Option<Sequence> {
         let by_name = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
         by_name.values().filter_map(|consumer| consumer.needed()).min()

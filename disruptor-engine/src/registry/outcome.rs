@@ -1,11 +1,12 @@
-//! Outcomes of events at a named consumer. Only exceptions are stored: all other events below its position
-//! were handled.
+//! The outcomes of events at a named consumer. Only exceptions are stored, that is, rejected and
+//! dead-lettered events. All other events below the consumer's position were handled.
 //!
-//! The file has one record for each exception: the length (4 bytes) and the checksum (4 bytes) of the rest,
-//! the sequence (8 bytes), the kind (1 byte) and the reason. A crash may cut the last record. The consumer
-//! then gets that event again.
+//! The file has one record for each exception. A record begins with the length (4 bytes) and the checksum (4
+//! bytes) of its body. The body holds the sequence (8 bytes), the kind (1 byte) and the reason. If a crash
+//! truncates the last record, that event is redelivered to the consumer.
 //!
-//! Replicas get the same records, followed by one with the counts. Older versions stop reading at its kind.
+//! Replicas receive the same records, followed by a record with the counts. Older versions don't know that
+//! record's kind, and stop reading there.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -38,7 +39,7 @@ const REJECTED: u8 = 1;
 const DEAD: u8 = 2;
 const COUNTS: u8 = 3;
 
-/// The events of one consumer that it rejected or gave up on.
+/// The events that one consumer rejected or dead-lettered.
 #[derive(Debug)]
 pub(crate) struct Exceptions {
     known: BTreeMap<Sequence, Outcome>,
@@ -47,7 +48,7 @@ pub(crate) struct Exceptions {
     end: u64,
     /// Whether something was written since the last sync.
     is_dirty: bool,
-    /// The number of exceptions at which those of removed events are pruned.
+    /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     clean_from: usize,
 }
 
@@ -102,7 +103,7 @@ impl Exceptions {
         if forgotten.is_empty() { Ok(()) } else { self.rewrite() }
     }
 
-    /// Writes the file again, with all known exceptions.
+    /// Rewrites the file with all known exceptions.
     fn rewrite(&mut self) -> Result<(), Error> {
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
@@ -124,8 +125,8 @@ impl Exceptions {
         (records, to)
     }
 
-    /// Replaces the exceptions from `from` on by those of another stream. Returns the counts that follow
-    /// them.
+    /// Replaces the exceptions starting at `from` with the records of another stream. Returns the counts that
+    /// follow these records.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         let mut new = BTreeMap::new();
         while let Some((sequence, outcome)) = decode(&mut records) {
@@ -206,7 +207,7 @@ fn unframe(bytes: &[u8]) -> Option<(Sequence, u8, &[u8], &[u8])> {
     Some((Sequence::from_le_bytes(*sequence), *kind, body, rest))
 }
 
-/// Reads the first exception. Returns `None` at the end, or if a crash has cut the record.
+/// Reads the first exception. Returns `None` at the end of the input, or if a crash has truncated the record.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     let (sequence, kind, reason, rest) = unframe(bytes)?;
     let reason = String::from_utf8_lossy(reason).into_owned();

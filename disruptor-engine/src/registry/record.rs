@@ -1,12 +1,15 @@
-//! A number in a small file that survives a crash. It is the position of a consumer.
+//! A consumer's position, stored in a small file that survives a crash.
 //!
-//! The file has two records of 24 bytes, each in its own block: a counter, the number, and a checksum of
-//! both. The record with the higher counter is valid. If a write is torn, the other record is still whole.
+//! The file has two records of 24 bytes, each in its own block. A record holds a counter, the position, and a
+//! checksum of both. The record with the higher counter is the current one. If a write is torn, the other
+//! record is still intact.
 //!
-//! Each record is followed by the [`Counts`] for its number, which older versions neither read nor write.
+//! Each record is followed by the [`Counts`] for its position. Older versions neither read nor write the
+//! counts.
 //!
-//! The older record may be followed by a third one, which has the newer record's counter. It holds a later
-//! number that wasn't synced, so it survives a process crash but perhaps not a power failure.
+//! The older record may be followed by a third record, which has the same counter as the newer record. The
+//! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
+//! power failure.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

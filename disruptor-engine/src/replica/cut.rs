@@ -11,8 +11,8 @@ use crate::stream::open_journal;
 use crate::stream::timer::Timers;
 use crate::{ConsumeError, Error, Options, files};
 
-/// Removes the events from `to` on, because another machine has assigned their sequences to other events. The
-/// stream must be closed. The journal keeps what it removes in files whose names end with `.cut`.
+/// Removes the events starting at `to`, because another machine has assigned their sequences to other events.
+/// The stream must be closed. The journal saves the removed data in files whose names end with `.cut`.
 ///
 /// # Errors
 /// Returns [`ConsumeError::Gone`] if retention has removed that event, and [`ConsumeError::Stream`] if the
@@ -20,7 +20,8 @@ use crate::{ConsumeError, Error, Options, files};
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let path = directory.join("journal");
-    // Positions are rolled back first: if this is interrupted, events are handled twice rather than skipped.
+    // Positions are rolled back first. If the truncation is interrupted, events are then handled twice rather
+    // than skipped.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
     for consumer in Consumers::open(&directory, options.order.as_deref())?.all() {
         consumer.cut(to, first)?;

@@ -13,7 +13,8 @@ pub struct Progress {
     pub from: Sequence,
     /// The end of the range, exclusive. The consumer has handled every event below it.
     pub position: Sequence,
-    /// The events in the range that it rejected or gave up on, in the stored format, and its counts.
+    /// The events in the range that the consumer rejected or dead-lettered, followed by its counts, in the
+    /// stored format.
     pub outcomes: Vec<u8>,
 }
 

@@ -26,7 +26,7 @@ pub struct Source {
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
-    /// For each consumer, its number of saves when its state was last returned.
+    /// For each consumer, its save count at the time when its state was last returned.
     told_states: HashMap<String, u64>,
     /// The consumers that the replicas know. A consumer that is removed and recreated counts as a new one.
     known: HashMap<String, Weak<Named>>,
@@ -129,15 +129,15 @@ impl Source {
         core.max_event_bytes.store(bytes.min(core.options.max_event), Ordering::Relaxed);
     }
 
-    /// Returns a handle that signals when [notes](Stream::save_note) are saved; they appear among the [new
-    /// states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for the handle's
-    /// confirmation.
+    /// Returns a handle that signals when [notes](Stream::save_note) are saved. Saved notes appear among the
+    /// [new states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for a confirmation
+    /// through this handle.
     #[must_use]
     pub fn watch_notes(&self) -> NoteWatch {
         NoteWatch::new(Arc::clone(&self.consumer.core))
     }
 
-    /// Returns the dead letters from this number on as they are stored, up to about `most` bytes.
+    /// Returns the dead letters starting at number `from`, in their stored format, up to about `most` bytes.
     ///
     /// # Errors
     /// As [`Stream::dead_letters`] and [`Consumer::next`].
@@ -149,12 +149,13 @@ impl Source {
     /// Confirms that every event below this sequence is replicated.
     ///
     /// # Errors
-    /// Returns [`Error::Io`] if the position can't be stored, which happens every second.
+    /// Returns [`Error::Io`] if the position can't be stored. The position is stored once a second.
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         if named.position() != Some(next) {
             if self.consumer.core.is_confirmer(named) {
-                // After a crash, this distinguishes acknowledged events from those that may be truncated.
+                // After a crash, this position separates the acknowledged events from the events that may be
+                // truncated.
                 named.write_unsynced(next)?;
             }
             named.move_to(next);
@@ -211,16 +212,16 @@ impl Source {
         }
     }
 
-    /// Makes [`progress`](Self::progress) continue from the positions that the replicas have. Consumers that
-    /// aren't among them are returned from their first event.
+    /// Makes [`progress`](Self::progress) resume from the positions that the replicas have. For a consumer
+    /// that isn't in `positions`, progress is reported from its first event.
     pub fn resume_progress(&mut self, positions: impl IntoIterator<Item = (String, Sequence)>) {
         self.told = positions.into_iter().collect();
         let find = |name: &str| self.consumer.core.consumers.get(name).as_ref().map(Arc::downgrade);
         self.known = self.told.keys().map(|name| (name.clone(), find(name).unwrap_or_default())).collect();
     }
 
-    /// Returns the consumers that the replicas know, and that were removed since the last call. Call this
-    /// before [`progress`](Self::progress), which may have a new consumer with the same name.
+    /// Returns the consumers that were removed since the last call, and that the replicas know about. Call
+    /// this before [`progress`](Self::progress), which may report a new consumer with the same name.
     #[must_use]
     pub fn removed_consumers(&mut self) -> Vec<String> {
         let consumers = &self.consumer.core.consumers;
@@ -243,7 +244,7 @@ impl Source {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
-    /// Returns the states that consumers have saved since the last call. The first call returns all.
+    /// Returns the states that consumers have saved since the last call. The first call returns all states.
     ///
     /// # Errors
     /// As [`Consumer::load_snapshot`].
@@ -260,8 +261,8 @@ impl Source {
         Ok(states)
     }
 
-    /// Returns the pending timers whose events retention has removed, with their sequences. A new replica
-    /// learns of all other timers from their events.
+    /// Returns the pending timers whose events were removed by retention, with their sequences. A new replica
+    /// finds all other timers in the replicated events.
     ///
     /// # Errors
     /// As [`Stream::first_sequence`].

@@ -77,7 +77,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`CommitError::Lost`] if the journal has failed, and [`CommitError::Closed`] if the stream was
-    /// closed. Create a new replica then.
+    /// closed. In either case, create a new replica.
     pub fn wait(&self, next: Sequence) -> Result<(), CommitError> {
         let check = || {
             if self.core.synced() >= next {
@@ -107,7 +107,7 @@ impl Replica {
         consumer.import(progress.from, progress.position, &progress.outcomes)
     }
 
-    /// Saves the state of a consumer of the leading stream.
+    /// Saves the state of one of the leader's consumers.
     ///
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
@@ -135,7 +135,8 @@ impl Replica {
         DeadLetters::of(&self.core)?.add_stored(stored)
     }
 
-    /// Returns the first event that isn't part of a consumer's saved state, if it has one.
+    /// Returns the first event that a consumer's saved state doesn't include, or `None` if it has no saved
+    /// state.
     #[must_use]
     pub fn saved_up_to(&self, consumer: &str) -> Option<Sequence> {
         self.core.consumers.all().iter().find(|named| named.name == consumer)?.snapshot()

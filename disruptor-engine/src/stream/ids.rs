@@ -12,15 +12,16 @@ use crate::envelope::{Event, Message};
 use crate::error::PublishError;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
 
-/// A key that is still in use keeps its events from before the window, until all keys together hold this many
-/// windows' worth of events.
+/// While a key is still in use, its events are remembered even after they leave the window. This stops once
+/// all keys together hold this many windows' worth of events.
 const MAX_WINDOWS_KEPT: usize = 10;
 
 /// The keys whose last event is among the last `window` events. A plain id is a key with one event.
 #[derive(Debug)]
 pub(crate) struct Ids {
     keys: HashMap<Arc<str>, Entry>,
-    /// The keys in the order in which they got events, each with its last sequence at that time.
+    /// The keys in the order in which events were added to them. Each entry has the key's last sequence at
+    /// that time.
     order: VecDeque<(Sequence, Arc<str>)>,
     /// The number of events in all entries.
     events: usize,
@@ -31,7 +32,7 @@ pub(crate) struct Ids {
 
 #[derive(Debug)]
 struct Entry {
-    /// In the order of their positions, and never empty.
+    /// The key's events, sorted by position. There is always at least one.
     events: VecDeque<Known>,
     origin: Origin,
 }
@@ -42,7 +43,8 @@ enum Origin {
     Key,
     /// With a plain id. Earlier releases stored all idempotency keys that way.
     Plain,
-    /// With the plain id `KEY/N`, in a batch of `KEY`. That text is still free as a key.
+    /// With the plain id `KEY/N`, in a batch of `KEY`. The string `KEY/N` can still be used as a key of its
+    /// own.
     PlainInBatch,
 }
 
@@ -104,8 +106,9 @@ impl Ids {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
 
-    /// Compares events with those stored under their key. Returns the length of the prefix that is already
-    /// stored, and the sequence of its last event. If all events are stored, it records what follows them.
+    /// Compares events with the events stored under their key. Returns the length of the prefix that is
+    /// already stored, and the sequence of the last event in that prefix. If all events are stored, this also
+    /// records what follows them.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -126,7 +129,8 @@ impl Ids {
             let event = key.of_event(index, digests.len());
             let known = plain_part.and_then(|part| part.at((0, event.first)));
             let Some(known) = known.or_else(|| entry?.at(event.position())) else {
-                // If such a part has a successor, it is complete, and this request was divided differently.
+                // If a part in the old format has a successor, that part is complete. This request was then
+                // split differently.
                 if let Some(next) = plain_part.and(key.part).and_then(|part| find_part(part.checked_add(1)?))
                 {
                     return Err(PublishError::KeyReused { sequence: next.first().sequence });
@@ -194,8 +198,8 @@ impl Ids {
         let known = Known { position: (0, 0), sequence, digest, next: Next::Unknown };
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
         let mut origin = Origin::Plain;
-        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it counts as both. The only
-        // evidence is the timestamp, which the events of one call share.
+        // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it is recorded as both. The
+        // only hint is the timestamp, which is the same for all events of one call.
         if let Some((key, index @ 1..)) = split_number(id, '/')
             && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
             && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))
@@ -312,7 +316,8 @@ mod tests {
     #[test]
     fn keys_of_earlier_releases_count() {
         let mut ids = Ids::new(100);
-        // Each with its time in seconds: a batch, two single events, and a file in two parts.
+        // Ids with their times in seconds. They represent a batch, two single events, and a file in two
+        // parts.
         let stored = [("a", 1), ("a/1", 1), ("b", 2), ("b/1", 3), ("c-0", 4), ("c-0/1", 4), ("c-1", 5)];
         for (sequence, (id, time)) in (0..).zip(stored) {
             let (time, mut bytes) = (SystemTime::UNIX_EPOCH + Duration::from_secs(time), Vec::new());

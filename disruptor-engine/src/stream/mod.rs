@@ -55,8 +55,8 @@ use crate::{Error, Options};
 #[derive(Clone, Debug)]
 pub struct Stream {
     core: Arc<StreamCore>,
-    // A field of its own, because consumers and publishers share `core`: the last handle closes the stream,
-    // and they can still read the rest.
+    // This is separate from `core`, which consumers and publishers also hold. Dropping the last handle
+    // therefore closes the stream, while consumers can still read the remaining events.
     _owner: Arc<Owner>,
 }
 
@@ -120,8 +120,8 @@ impl StreamCore {
         self.has_written.load(Ordering::Acquire)
     }
 
-    /// Ends the stream once the journal's thread has ended. The last events may still wait for the consumer
-    /// that confirms them.
+    /// Ends the stream after the journal's thread has exited. The last events may still be waiting for the
+    /// consumer that confirms them.
     fn end(&self) {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
@@ -160,8 +160,8 @@ impl StreamCore {
         self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
     }
 
-    /// Announces a consumer's new position. Downstream consumers, receipts that wait for an outcome, and a
-    /// journal blocked by `hold` may all be waiting for it.
+    /// Announces a consumer's new position. This wakes downstream consumers, receipts that are waiting for an
+    /// outcome, and a journal that is blocked by `hold`.
     pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
             self.commit(position);
@@ -231,8 +231,8 @@ impl Options {
     /// Opens the stream in this directory, or creates it.
     ///
     /// # Errors
-    /// Returns an [`Error`] if the stream is damaged or another process writes to it. Nothing is changed
-    /// then.
+    /// Returns an [`Error`] if the stream is damaged or another process is writing to it. In that case,
+    /// nothing is changed.
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Stream, Error> {
         Stream::open_with(self, directory.as_ref())
     }
@@ -263,7 +263,7 @@ impl Stream {
         Publisher::new(Arc::clone(&self.core))
     }
 
-    /// Returns the number of events that can wait for the disk before publishers wait.
+    /// Returns the number of events that can be waiting to be written before publishers block.
     #[must_use]
     pub fn ring_size(&self) -> usize {
         self.core.options.ring
@@ -275,17 +275,19 @@ impl Stream {
         self.core.consumers.list(self.committed())
     }
 
-    /// Removes a named consumer, so that the stream keeps no more events for it.
+    /// Removes a named consumer, so that the stream no longer retains events for it.
     ///
     /// # Errors
-    /// Returns [`Error::Taken`] while the consumer reads, and [`Error::Io`] if its files can't be removed.
+    /// Returns [`Error::Taken`] if the consumer is still reading, and [`Error::Io`] if its files can't be
+    /// removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
         self.core.consumers.remove(name)?;
         self.core.update_retention();
         Ok(())
     }
 
-    /// Promotes a [standby](Options::standby) to leader: from now on publishers work, and timers fire.
+    /// Promotes a [standby](Options::standby) to leader. From now on, the stream accepts events from
+    /// publishers and fires timers.
     pub fn lead(&self) {
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
@@ -305,14 +307,14 @@ impl Stream {
         self.core.signal.committed()
     }
 
-    /// Returns the sequence that the next event gets. Events from [`committed`](Self::committed) up to here
-    /// wait for the disk.
+    /// Returns the sequence that will be assigned to the next event. The events between
+    /// [`committed`](Self::committed) and this sequence are waiting to be written to disk.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
         self.core.next_sequence()
     }
 
-    /// Returns the sequence of the first event that the stream still has.
+    /// Returns the sequence of the oldest retained event.
     ///
     /// # Errors
     /// Returns [`Error::Journal`] if the journal's files can't be read.
@@ -320,7 +322,8 @@ impl Stream {
         Ok(self.core.tail().first_sequence()?)
     }
 
-    /// Returns why the stream takes no events at the moment, or `None` if it is open or closed.
+    /// Returns why the stream is temporarily rejecting events. Returns `None` if the stream is working
+    /// normally or is closed.
     #[must_use]
     pub fn unavailable(&self) -> Option<String> {
         match &*self.core.state() {

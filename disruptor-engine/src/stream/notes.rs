@@ -1,7 +1,7 @@
-//! Notes: small named values beside the events, which are replicated with them.
+//! Notes: small named values that are stored and replicated alongside the events.
 //!
-//! A note is stored as the saved state of a consumer that has no position, in `consumers/_note-NAME`. So it
-//! holds back no retention, and reaches standbys in the records that carry saved states.
+//! A note is stored as the saved state of a consumer without a position, in `consumers/_note-NAME`. A note
+//! therefore never delays retention, and is replicated to standbys like any other saved state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +22,8 @@ pub(crate) struct Notes {
     changed: Event,
 }
 
-/// Notifies the replication when notes are saved, and receives its confirmations.
+/// Notifies the replication code when notes are saved, and receives its confirmation that they are
+/// replicated.
 #[derive(Clone, Debug)]
 pub struct NoteWatch(Arc<StreamCore>);
 
@@ -96,7 +97,7 @@ impl Stream {
     #[must_use]
     pub fn wait_for_notes(&self, limit: Duration) -> bool {
         let (core, notes) = (self.core(), &self.core().notes);
-        // Relaxed: none of these guards other data.
+        // Relaxed: none of these values guards other data.
         let saved = notes.saved.load(Ordering::Relaxed);
         let check = || {
             if !notes.has_source.load(Ordering::Relaxed) || notes.replicated.load(Ordering::Relaxed) >= saved

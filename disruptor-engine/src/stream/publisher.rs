@@ -23,7 +23,7 @@ use crate::{CommitError, Message, PublishError};
 pub struct Publisher {
     core: Arc<StreamCore>,
     ring: Option<OwnRing>,
-    /// The encoded events of the current call, and the end of each.
+    /// The encoded events of the current call, and the end offset of each event.
     stored: Vec<u8>,
     ends: Vec<usize>,
     /// The digest of each event of the current call, if the call has an idempotency key.
@@ -71,8 +71,8 @@ impl Publisher {
         self.publish_all([message.into()], false)
     }
 
-    /// Publishes an event from an async task, on any executor. While the ring is full, the task sleeps. A
-    /// future that is dropped before it is ready has published nothing.
+    /// Publishes an event from an async task, on any executor. While the ring is full, the task sleeps. If
+    /// the future is dropped before it completes, nothing is published.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
@@ -84,12 +84,12 @@ impl Publisher {
         wait_for_room(|| unless_full(self.try_publish(message))).await
     }
 
-    /// Publishes events with consecutive sequences. Returns the receipt of the last one; when that is
-    /// committed, all are. Messages with an id that is already known are left out.
+    /// Publishes events with consecutive sequences, and returns the receipt of the last event. Once that
+    /// event is committed, all of them are. Messages whose id is already known are skipped.
     ///
     /// # Errors
-    /// Returns a [`PublishError`] and publishes nothing. Only a batch larger than the ring may be published
-    /// in part, if the journal fails in between.
+    /// Returns a [`PublishError`] and publishes nothing. The exception is a batch larger than the ring, which
+    /// may be partly published if the journal fails midway.
     pub fn publish_batch<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -145,9 +145,9 @@ impl Publisher {
         Ok(Receipt::new(core, epoch, first, ends.len(), last_known))
     }
 
-    /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, and publishes
-    /// nothing. If all events are already stored, the stream records what follows them, and remembers that
-    /// until it is closed.
+    /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
+    /// anything. If all events are already stored, the stream records what follows them. It keeps that
+    /// information until it is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
@@ -182,8 +182,8 @@ impl Publisher {
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
-        // The lock is taken for the first message with an id, so that no other publisher can add the same id
-        // before this event is published.
+        // The lock is taken at the first message that has an id. It prevents another publisher from adding
+        // the same id before this event is published.
         let mut ids = None;
         let mut new_ids: Vec<(&str, usize, u64)> = Vec::new();
         let mut known = None;
@@ -249,7 +249,7 @@ fn send(
         match own.publish(stored, ends, waits) {
             Ok(first) => return Ok((own.epoch, first)),
             Err(TryPublishError::Full) => return Err(PublishError::Full),
-            // The journal has failed, and may be open again by now.
+            // The journal has failed, but may have been reopened by now.
             Err(TryPublishError::Closed(_)) => *ring = None,
         }
     }
@@ -320,7 +320,8 @@ impl OwnRing {
     }
 }
 
-/// Copies encoded events into slots. The first starts at `begin`, which is then advanced past the last.
+/// Copies encoded events into slots. The first event starts at the offset `begin`, which is then advanced
+/// past the last event.
 fn fill<'s>(slots: impl Iterator<Item = &'s mut Slot>, stored: &[u8], ends: &[usize], begin: &mut usize) {
     for (slot, end) in slots.zip(ends) {
         slot.set(&stored[*begin..*end]);
@@ -341,8 +342,9 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the receipt of a call that has published `events` from the sequence `first` on. If all were
-    /// duplicates, it is the receipt of the `known` event, or of the last committed one.
+    /// Returns the receipt of a call that published `events` events, starting at the sequence `first`. If all
+    /// events were duplicates, this returns the receipt of the `known` event, or else of the last committed
+    /// event.
     #[inline]
     fn new(
         core: &Arc<StreamCore>,
@@ -366,7 +368,7 @@ impl Receipt {
         self.sequence
     }
 
-    /// Whether this call published the event. It is false if an event with the same id was there before.
+    /// Whether this call published the event. It is false if an event with the same id already existed.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new
@@ -407,7 +409,7 @@ impl Receipt {
         core.signal.wait(Some(deadline), || core.consumers.outcome(consumer, self.sequence))
     }
 
-    /// Waits in an async task until the event is committed. `receipt.await` does the same, and takes the
+    /// Waits in an async task until the event is committed. `receipt.await` does the same, but consumes the
     /// receipt.
     ///
     /// # Errors
@@ -421,7 +423,8 @@ impl Receipt {
     /// your own timeout: if there is no such consumer, this never completes.
     ///
     /// # Errors
-    /// As [`wait`](Self::wait). In memory there are no outcomes, and the error is [`CommitError::Closed`].
+    /// Fails like [`wait`](Self::wait). An in-memory engine records no outcomes, so it returns
+    /// [`CommitError::Closed`].
     pub async fn outcome_async(&self, consumer: &str) -> Result<Outcome, CommitError> {
         let core = self.core.as_ref().ok_or(CommitError::Closed)?;
         self.committed().await?;
@@ -433,7 +436,7 @@ impl Receipt {
     }
 
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
-        // This must come first: after a failure, another event may get the same sequence and be committed.
+        // Check for a loss first. After a failure, another event may get the same sequence and be committed.
         if core.signal.is_lost(self.epoch, self.sequence) {
             return Some(Err(CommitError::Lost));
         }

@@ -10,8 +10,8 @@ use event_listener::{Event, Listener};
 
 use super::lock;
 
-/// The committed sequence, which only rises. Threads and tasks can wait for it, and for every other change
-/// that is announced with [`wake`](Self::wake).
+/// The committed sequence, which never decreases. Threads and tasks can wait for it to advance, or for any
+/// other change that is announced with [`wake`](Self::wake).
 #[derive(Debug)]
 pub(crate) struct Signal {
     committed: AtomicI64,
@@ -29,7 +29,8 @@ pub(crate) struct Signal {
 #[derive(Debug, Default)]
 struct Commits {
     waiting: Vec<(Sequence, Waker)>,
-    /// The number of times that all tasks were woken. Tasks that are still waiting must then register again.
+    /// The number of times that all tasks were woken. When it changes, tasks that are still waiting must
+    /// register again.
     round: u64,
 }
 
@@ -63,7 +64,8 @@ impl Signal {
     /// Records that the journal of this epoch failed and lost the events from `next` on.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
-        // This call repeats if the journal could be opened but its ring couldn't be started.
+        // This method is called again for the same epoch if the journal was reopened but its ring failed to
+        // start.
         losses.truncate(epoch);
         losses.push(next);
     }
@@ -99,13 +101,13 @@ impl Signal {
         }
     }
 
-    /// Wakes the threads and tasks that don't wait for the commit of a certain event.
+    /// Wakes all waiting threads and tasks, except those that are waiting for the commit of a specific event.
     pub(crate) fn wake_readers(&self) {
         self.moved.notify(usize::MAX);
     }
 
-    /// Waits in a task until `check` returns a value, which it does once the event with this sequence is
-    /// committed, or after a change that was announced with [`wake`](Self::wake).
+    /// Waits in a task until `check` returns a value. `check` may only start to return one when the event
+    /// with this sequence is committed, or after a change that is announced with [`wake`](Self::wake).
     pub(crate) async fn committed_async<T>(
         &self,
         sequence: Sequence,
@@ -151,7 +153,8 @@ impl Signal {
     }
 }
 
-/// Waits until `check` returns a value, or until the deadline. `event` announces changes of what it checks.
+/// Waits until `check` returns a value, or until the deadline. `event` is notified when the checked condition
+/// may have changed.
 pub(crate) fn wait<T>(
     event: &Event,
     deadline: Option<Instant>,

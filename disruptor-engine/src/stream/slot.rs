@@ -15,7 +15,7 @@ pub(crate) struct Slot {
     large: Vec<u8>,
 }
 
-/// The length that means that the event is in `large`.
+/// The value of `length` that marks an event as stored in `large`.
 const LARGE: u8 = u8::MAX;
 
 const _: () = assert!(INLINE_BYTES < LARGE as usize);

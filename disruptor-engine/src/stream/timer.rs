@@ -1,11 +1,11 @@
 //! Timers: events that are stored now and published later.
 //!
-//! A timer is an event with a due time. No consumer gets it. When it is due, a thread publishes the event
-//! again, without the time and with the id `timer/SEQUENCE`. When the stream is opened, it reads the timers
-//! from the file `timers`, and later ones from the journal.
+//! A timer is an event with a due time. Consumers never receive the timer itself. When it is due, a thread
+//! publishes the event again, without the due time and with the id `timer/SEQUENCE`. When the stream is
+//! opened, it loads timers from the file `timers`, and finds newer timers in the journal.
 //!
-//! The file has the sequence up to which it includes all timers (8 bytes). Then it has, for each timer, its
-//! sequence (8 bytes), its length (8 bytes) and the stored event.
+//! The file begins with the sequence up to which it includes all timers (8 bytes). Each timer follows, with
+//! its sequence (8 bytes), its length (8 bytes) and the stored event.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,11 +19,11 @@ use crate::lock::lock;
 use crate::stream::{StreamCore, wait};
 use crate::{Error, Message, Publisher, files};
 
-/// The file is written again after this many events, but not sooner than after [`MIN_SAVE_DELAY`]. Opening the
-/// stream reads about as many events for timers.
+/// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. Opening the
+/// stream scans about this many events for timers.
 const SAVE_INTERVAL: Sequence = 100_000;
 
-/// Each write of the file has two syncs, which slow down those of the journal.
+/// Each write of the timer file needs two syncs, which slow down the journal's syncs.
 const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay before a retry when the stream was unavailable.
@@ -47,7 +47,7 @@ struct Pending {
     new: Vec<(Sequence, SystemTime, Box<[u8]>)>,
     /// The file includes all timers below this sequence that hadn't fired when it was written.
     saved: Sequence,
-    /// Whether the file has timers. They may have fired since.
+    /// Whether the file contains timers. They may have fired since it was written.
     file_has_timers: bool,
     /// Every event below this sequence is committed.
     committed: Sequence,
@@ -59,7 +59,7 @@ impl Pending {
         self.set.values().map(|(due, _)| *due).min()
     }
 
-    /// Whether enough events were committed to write the file again.
+    /// Whether enough events were committed to justify rewriting the file.
     fn has_many(&self) -> bool {
         self.committed - self.saved >= SAVE_INTERVAL
     }
@@ -92,7 +92,7 @@ impl Timers {
         })
     }
 
-    /// Returns the first sequence that the file doesn't cover. Pass events from there on to
+    /// Returns the first sequence that the file doesn't cover. Pass all events starting at that sequence to
     /// [`replay`](Self::replay).
     pub(crate) fn saved(&self) -> Sequence {
         lock(&self.pending).saved
@@ -105,8 +105,8 @@ impl Timers {
         if pending.file_has_timers || !pending.set.is_empty() { pending.saved } else { Sequence::MAX }
     }
 
-    /// Takes an event from the journal when the stream is opened. It may set a timer, or show that one has
-    /// fired.
+    /// Processes an event from the journal while the stream is being opened. The event may set a timer, or
+    /// show that a timer has fired.
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
@@ -133,7 +133,7 @@ impl Timers {
         self.save()
     }
 
-    /// Processes an event that was replicated from the leader. The leader also fires the timers.
+    /// Processes an event that was replicated from the leader. Only the leader fires timers.
     pub(crate) fn copy(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(event) = Event::decode(sequence, stored)
             && event.has_fields()
@@ -142,18 +142,19 @@ impl Timers {
         }
     }
 
-    /// Returns the timers that events below this sequence have set, and that haven't fired.
+    /// Returns the pending timers that were set by events below this sequence.
     pub(crate) fn before(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
         let pending = lock(&self.pending);
         pending.set.range(..first).map(|(sequence, (_, stored))| (*sequence, stored.to_vec())).collect()
     }
 
-    /// Drops the new timers from this sequence on, which were lost before they were on the disk.
+    /// Drops the new timers starting at this sequence, because their events were lost before reaching the
+    /// disk.
     pub(crate) fn forget_from(&self, next: Sequence) {
         lock(&self.pending).new.retain(|(sequence, ..)| *sequence < next);
     }
 
-    /// Starts the new timers below this sequence, which are committed.
+    /// Activates the new timers below this sequence, because their events are now committed.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
         let had_many = pending.has_many();
@@ -172,7 +173,7 @@ impl Timers {
         self.changed.notify(usize::MAX);
     }
 
-    /// Writes the file again.
+    /// Rewrites the timer file.
     pub(crate) fn save(&self) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
         let (committed, has_timers, bytes) = {
@@ -226,7 +227,7 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
         let until_save = is_to_save.then(|| MIN_SAVE_DELAY.saturating_sub(saved_at.elapsed()));
         let left = until_timer.into_iter().chain(until_save).min();
         if left != Some(Duration::ZERO) {
-            // The system clock may be changed, so this waits for an hour at most.
+            // The system clock may be adjusted, so wait for at most an hour at a time.
             let deadline = left.map(|left| Instant::now() + left.min(Duration::from_secs(3600)));
             wait(&core.timers.changed, deadline, || {
                 (check() != (next, is_to_save) || core.is_closed()).then_some(())
@@ -239,12 +240,12 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
             wait(&core.timers.changed, deadline, || core.is_closed().then_some(()));
         }
     }
-    // If this fails, opening the stream reads more events.
+    // If saving fails, the next open just has to scan more events.
     let _ = core.timers.save();
 }
 
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if the
-/// stream can't take them now.
+/// stream can't accept events now.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = core.timers.due(SystemTime::now());
     let mut last = None;

@@ -64,7 +64,7 @@ impl Batch {
     #[inline]
     #[must_use]
     pub fn get(&self, sequence: Sequence) -> Option<&[u8]> {
-        // A sequence before the first gives an index beyond the last.
+        // A sequence before `first` wraps around to an index that is out of range.
         let index = (sequence - self.first) as usize;
         let [start, end] = *self.ends.get(index..)?.first_chunk()?;
         Some(&self.bytes[start..end])
@@ -90,12 +90,12 @@ impl Window {
         Self { batches: RwLock::default(), most }
     }
 
-    /// Adds a batch, and removes the oldest ones if there are too many bytes. Consumers can still read a
-    /// removed batch if they have it already.
+    /// Adds a batch, and evicts the oldest batches if the window exceeds its size. A consumer that already
+    /// holds an evicted batch can still read it.
     pub(crate) fn push(&self, batch: Batch) {
         let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
         if batches.list.back().is_some_and(|last| last.end() != batch.first) {
-            // No consumer was live in between, so some batches weren't copied.
+            // There is a gap, because batches aren't copied while no consumer is live.
             *batches = Batches::default();
         }
         batches.bytes += batch.size();

@@ -1,5 +1,5 @@
-//! The threads of a stream: a ring whose only stage writes the journal, and a thread that opens the journal
-//! again after a failure.
+//! The threads of a stream. One is the ring's only stage, which writes the journal. The other reopens the
+//! journal after a failure.
 
 use std::fmt;
 use std::path::Path;
@@ -28,27 +28,27 @@ pub(crate) enum State {
     Closed,
 }
 
-/// The ring whose stage writes the journal. Each time the journal is opened, there is a new ring.
+/// The ring whose stage writes the journal. A new ring is created each time the journal is opened.
 pub(crate) struct Ring {
-    /// The number of times that the journal has been opened again.
+    /// The number of times that the journal has been reopened.
     pub(crate) epoch: usize,
-    /// The sequence in the stream of the ring's first event.
+    /// The stream sequence of the ring's first event.
     pub(crate) base: Sequence,
     pub(crate) producer: DynamicProducer<Slot, Many>,
     monitor: Monitor,
     journal: Weak<Mutex<Parked>>,
 }
 
-/// Holds the journal between two batches, when the stream's own thread may use it.
+/// Holds the journal between batches. During that time, the stream's own thread may use it.
 struct Parked {
     journal: Option<Box<Journal>>,
-    /// Retention came due during a batch.
+    /// Whether retention became due during a batch.
     is_due: bool,
 }
 
 impl Parked {
     fn apply_retention(&mut self) {
-        // After a failure the next event ends the ring, and the journal is opened again.
+        // If this fails, the next event stops the ring, and the journal is reopened.
         self.is_due = self.journal.as_mut().map(|journal| journal.apply_retention()).is_none();
     }
 }
@@ -74,7 +74,7 @@ impl fmt::Debug for State {
     }
 }
 
-/// The delays before the journal is opened again.
+/// The backoff for reopening the journal.
 const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
@@ -185,7 +185,7 @@ impl StreamCore {
         Ok(running)
     }
 
-    /// Opens the journal again after each failure, until the stream is closed.
+    /// Reopens the journal after each failure, until the stream is closed.
     fn supervise(self: &Arc<Self>, mut running: Running<Handlers>) {
         for epoch in 1.. {
             let Err(failure) = self.join(running.may_be_idle()) else { break };
@@ -251,18 +251,18 @@ impl StreamCore {
             return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
         };
         let next = journal.next_sequence();
-        // Later events never reached the disk, and new events get their sequences.
+        // Events from `next` on never reached the disk, and their sequences will be reused for new events.
         lock(&self.ids).forget_from(next);
         self.window.clear();
         self.timers.forget_from(next);
-        // This must come before any new event is published, because new events get the lost sequences.
+        // Record the loss before any new event is published, because new events reuse the lost sequences.
         self.signal.record_loss(epoch - 1, next);
         let running = self.run(journal, epoch)?;
         self.sync_to(next);
         Ok(running)
     }
 
-    /// Stops taking events. Those that are published are still committed.
+    /// Stops accepting events. Events that are already published are still committed.
     pub(super) fn close(&self) {
         self.consumers.fence.close();
         let before = std::mem::replace(&mut *self.state(), State::Closed);
@@ -281,7 +281,7 @@ struct Write {
     journal: Option<Box<Journal>>,
     parked: Arc<Mutex<Parked>>,
     core: Arc<StreamCore>,
-    /// The sequence in the stream of the next event.
+    /// The stream sequence of the next event.
     next: Sequence,
     /// A copy of the current batch, if any consumer is live.
     batch: Batch,

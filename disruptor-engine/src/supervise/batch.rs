@@ -1,4 +1,4 @@
-//! One batch of a supervisor: gives events to the task, and counts what becomes of each.
+//! Runs one batch of a supervisor: passes events to the task, and counts their outcomes.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -12,11 +12,11 @@ use crate::consumer::Found;
 use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
-/// The maximum number of events that a batch reads, including skipped ones. Downstream consumers wait for the
-/// batch to end.
+/// The maximum number of events that a batch reads, including skipped events. It is limited because
+/// downstream consumers wait for the end of the batch.
 const MAX_READ_EVENTS: Sequence = 4_096;
 
-/// What the recovery must know if the batch fails or panics.
+/// The information needed to recover if the batch fails or panics.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) begin: Sequence,
@@ -30,9 +30,9 @@ pub(super) struct Batch {
 pub(super) enum Suspect {
     #[default]
     None,
-    /// This one, which is alone in its batch.
+    /// This event, which is the only one in its batch.
     Event(Sequence),
-    /// One of these, which share their batch.
+    /// One of these events, which are all in the same batch.
     Among(Range<Sequence>),
 }
 
@@ -48,7 +48,7 @@ impl<T: Task> Supervisor<T> {
         let Mark { position, mut counts } = self.handled;
         let (begin, has_state) = (self.batch.begin, self.has_state == Some(true));
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
-        // A batch ends where a replay ends, and where isolated events begin.
+        // A batch must not extend past the end of a replay, or into the range of isolated events.
         let borders = [position, self.isolated.start].into_iter().filter(|border| *border > begin);
         let end = borders.fold(begin + MAX_READ_EVENTS, Sequence::min);
         let (mut last_taken, mut withheld, mut is_deferred) = (begin, 0, false);
@@ -57,7 +57,7 @@ impl<T: Task> Supervisor<T> {
             let found = match self.consumer.read_next(&self.named) {
                 Ok(Some(found)) => found,
                 Ok(None) => break,
-                // The next batch gets the error again.
+                // End the batch here. The next batch will hit the same error.
                 Err(_) if sequence > begin => break,
                 Err(ConsumeError::Gone { first, .. }) => return self.expire(first).map(|()| true),
                 Err(error) => return Err(wait(error)),
@@ -69,7 +69,8 @@ impl<T: Task> Supervisor<T> {
                 Found::Withheld => counts.filtered += 1,
                 Found::Dead => counts.dead += 1,
                 Found::Rejected => {
-                    // The verdict stands, but the event may have changed the state.
+                    // The earlier verdict stands, but the event is replayed because it may have changed the
+                    // state.
                     if has_state && self.take(sequence, true)? != Taken::Skipped {
                         self.batch.taken += 1;
                     }
@@ -84,7 +85,8 @@ impl<T: Task> Supervisor<T> {
                         Taken::Passed => counts.passed += 1,
                         Taken::Skipped => counts.filtered += 1,
                         Taken::Filtered => (counts.filtered, withheld) = (counts.filtered + 1, withheld + 1),
-                        // Downstream consumers may already have what a replay rejects.
+                        // The replay rejects this event, but downstream consumers may already have received
+                        // it.
                         Taken::Rejected(_) if sequence < position => {}
                         Taken::Rejected(reason) => {
                             self.consumer.reject(reason).map_err(wait)?;
@@ -151,7 +153,8 @@ impl<T: Task> Supervisor<T> {
         Ok(taken)
     }
 
-    /// Records that an event is rejected or dead. It is counted when a batch gets past it.
+    /// Records that an event is rejected or dead-lettered. The event is counted later, when a batch moves
+    /// past it.
     pub(super) fn refuse(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
         let next = self.consumer.next;
         self.consumer.revisit(sequence).map_err(wait)?;
@@ -167,8 +170,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Counts the events that retention has removed, and resumes at `first`. A task with state can't skip
-    /// them.
+    /// Counts the events that retention has removed, and resumes at `first`. A stateful task can't skip
+    /// removed events.
     fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
         let wanted = self.consumer.next;
         if self.has_state == Some(true) {

@@ -1,7 +1,8 @@
 //! Stores a supervisor's position and its task's state, and restores them.
 //!
-//! A snapshot has the sequence that it belongs to, which is at most the stored position. The events between
-//! the two are replayed. The position doesn't move back for that, so they aren't counted or passed on again.
+//! A snapshot records its sequence, which is at most the stored position. The events between the snapshot and
+//! the position are replayed. A replay doesn't move the position back, so these events aren't counted or
+//! passed downstream a second time.
 
 use std::io;
 use std::time::Instant;
@@ -14,8 +15,8 @@ use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
 use crate::registry::Counts;
 
-/// A task that skips most events still takes a snapshot after this many intervals, or it would hold back
-/// retention.
+/// A task that skips most events still takes a snapshot after this many intervals. Otherwise its old snapshot
+/// would block retention.
 const MAX_SKIPPED_INTERVALS: u64 = 100;
 
 /// A position with its counts.
@@ -31,7 +32,7 @@ pub(super) struct Snapshots {
     interval_events: u64,
     /// The first event that the last snapshot doesn't include.
     next: Sequence,
-    /// The number of events that the task has taken since.
+    /// The number of events that the task has taken since the last snapshot.
     taken: u64,
 }
 
@@ -52,7 +53,7 @@ impl Snapshots {
 }
 
 impl<T: Task> Supervisor<T> {
-    /// Sets after how many events a task with state takes a snapshot. The default is 10,000.
+    /// Sets the number of events between the snapshots of a stateful task. The default is 10,000.
     #[must_use]
     pub fn events_per_snapshot(mut self, events: u64) -> Self {
         self.snapshots.interval_events = events;
@@ -71,8 +72,9 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Returns the first event that the task's state lacks, or `None` if it has no state. A task that reports
-    /// no state while it is empty still counts as stateful if it can load a snapshot.
+    /// Returns the first event that the task's state doesn't include, or `None` if the task is stateless. A
+    /// task may report no state while its state is empty. It still counts as stateful if it can load a
+    /// snapshot.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         let snapshot = self.named.load_snapshot().map_err(|error| match error {
@@ -90,7 +92,7 @@ impl<T: Task> Supervisor<T> {
             if first > next {
                 return Err(self.gap_error(next, first));
             }
-            // It keeps retention from removing the events that a replay needs.
+            // This snapshot prevents retention from removing the events that a replay needs.
             return self.save_snapshot(next).map(|()| Some(next));
         };
         let is_unsupported = |error: &BoxError| {
@@ -111,7 +113,7 @@ impl<T: Task> Supervisor<T> {
         Ok(Some(next))
     }
 
-    /// Returns the first event that the task ever got.
+    /// Returns the first event that the task ever received.
     fn origin(&self) -> Sequence {
         self.handled.counts.expired.cast_signed()
     }
@@ -173,8 +175,9 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Saves the first snapshot of a task that had none while it was empty. Only this one is saved before its
-    /// position, because nothing else tells a later start that the task has state.
+    /// Saves the first snapshot of a task that returned none while its state was empty. Unlike all others,
+    /// this snapshot is saved before its position, because only the snapshot tells the next start that the
+    /// task is stateful.
     #[inline]
     fn notice_state(&mut self) -> Result<(), Failure> {
         if self.has_state == Some(false) && self.task.save().is_some() {
@@ -206,7 +209,7 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Stores the position, once the task's effects up to there are durable.
+    /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
         if self.handled.position != self.stored.position || self.has_state.is_some() && self.task.must_store()
         {

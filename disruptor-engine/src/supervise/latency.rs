@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// The time from publishing a message until an agent gets it, over sampled messages.
+/// The time from when a message is published until an agent receives it, measured on a sample of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct Latency {
@@ -35,7 +35,7 @@ impl Eq for LatencyHistogram {}
 
 impl Default for LatencyHistogram {
     fn default() -> Self {
-        // It grows with the longest latency, from 2 KiB.
+        // The histogram starts at 2 KiB, and grows with the highest recorded latency.
         Self { nanos: Histogram::new(2).expect("two digits are valid"), sum: Duration::ZERO }
     }
 }
@@ -65,8 +65,8 @@ impl LatencyHistogram {
         self.sum
     }
 
-    /// Returns the buckets for Prometheus: bounds from 10 µs to 50 s, each with the number of events that
-    /// took no longer.
+    /// Returns the cumulative buckets for Prometheus, with upper bounds from 10 µs to 50 s. Each bucket has
+    /// the number of events whose latency was within its bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         let bounds = (3..10).flat_map(|power| [10, 25, 50].map(|step| step * 10_u64.pow(power)));
         bounds.map(|nanos| (Duration::from_nanos(nanos), self.nanos.count_between(0, nanos)))

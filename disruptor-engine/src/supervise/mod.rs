@@ -4,11 +4,12 @@
 //!
 //! - Every event before the position is [counted](Counts), and the counts are stored with the position.
 //! - A position is stored only after the task's effects are durable, and a snapshot only after its position.
-//! - A task with state resumes from its snapshot, or replays the log. What it can't load or decode
-//!   [halts](Failure::Halt) it, and is never skipped.
-//! - Failures are retried as one [`Retry`] policy says, which agents in memory share.
+//! - A stateful task resumes from its snapshot, or replays the log. A snapshot that it can't load, or an
+//!   event that it can't decode, [halts](Failure::Halt) the task and is never skipped.
+//! - Failures are retried according to a [`Retry`] policy. In-memory agents use the same policy.
 //!
-//! Most programs use [`Engine`](crate::Engine) instead, and need only [`Backoff`] and [`Status`] from here.
+//! Most programs use [`Engine`](crate::Engine) instead, and need only [`Backoff`] and [`Status`] from this
+//! module.
 
 mod batch;
 mod checkpoint;

@@ -10,7 +10,8 @@ use super::{AgentState, LatencyHistogram, Status};
 use crate::lock::lock;
 use crate::stream::{Stream, StreamCore};
 
-/// The live counters of an agent or a stage. Its thread writes them, and others read them as a [`Status`].
+/// The live counters of an agent or a stage. Its own thread writes them, and other threads read them as a
+/// [`Status`].
 #[derive(Debug)]
 pub struct Progress {
     name: String,
@@ -29,7 +30,7 @@ pub struct Progress {
     life: Mutex<Life>,
     /// Signals changes of `life`, and of any other condition that its waiters check.
     changed: Condvar,
-    /// All latencies, and the last one.
+    /// The histogram of all latencies, and the most recent latency.
     latencies: Mutex<(LatencyHistogram, Option<Duration>)>,
     rate: Mutex<Rate>,
 }
@@ -37,7 +38,7 @@ pub struct Progress {
 #[derive(Debug)]
 struct Life {
     state: AgentState,
-    /// Whether a replay may still have to begin.
+    /// Whether the agent or stage is starting, and may still have to begin a replay.
     is_starting: bool,
     is_halted: bool,
     errors: u64,
@@ -45,7 +46,7 @@ struct Life {
     last_error: Option<String>,
 }
 
-/// Events per second, and what that is measured from.
+/// The rate in events per second, and the baseline from which it is measured.
 #[derive(Debug)]
 struct Rate {
     since: Instant,
@@ -64,7 +65,7 @@ impl Rate {
     }
 }
 
-// All orderings here are Relaxed: each value is read alone, and only one thread writes it.
+// All orderings here are Relaxed, because each value is read independently and has only one writer.
 impl Progress {
     /// Creates the counters for the consumer with this name.
     #[must_use]
@@ -117,7 +118,8 @@ impl Progress {
 
     #[inline]
     pub(crate) fn end_batch(&self) {
-        // The next batch begins at once in a dense stream, and then reads the clock.
+        // This avoids reading the clock. In a busy stream, the next batch begins immediately and reads the
+        // clock anyway.
         self.batch_ended.store(self.batch_began.load(Ordering::Relaxed), Ordering::Relaxed);
         self.message.store(-1, Ordering::Relaxed);
     }
@@ -150,7 +152,8 @@ impl Progress {
         lock(&self.life).is_starting = is_starting;
     }
 
-    /// Whether the status doesn't show yet how much there is to replay.
+    /// Whether the agent or stage is still starting, so that its status doesn't yet include the events to
+    /// replay.
     pub(crate) fn is_starting(&self) -> bool {
         lock(&self.life).is_starting
     }
@@ -184,7 +187,8 @@ impl Progress {
         lock(&self.life).state
     }
 
-    /// Sets the state. Whoever runs the supervisor sets [`AgentState::Stopped`] after dropping it.
+    /// Sets the state. The owner of the supervisor sets [`AgentState::Stopped`] after dropping the
+    /// supervisor.
     pub fn set_state(&self, state: AgentState) {
         lock(&self.life).state = state;
         self.changed.notify_all();
@@ -196,7 +200,7 @@ impl Progress {
         self.changed.notify_all();
     }
 
-    /// Waits until `is_over` returns true. Returns false if the limit comes first.
+    /// Waits until `is_over` returns true. Returns false on a timeout.
     pub(crate) fn wait(&self, limit: Duration, is_over: impl Fn(AgentState) -> bool) -> bool {
         let waited = self.changed.wait_timeout_while(lock(&self.life), limit, |life| !is_over(life.state));
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
@@ -211,11 +215,11 @@ impl Progress {
     pub(crate) fn status_in(&self, stream: &StreamCore) -> Status {
         let (position, counts) =
             stream.consumers.get(&self.name).and_then(|it| it.counts()).unwrap_or_default();
-        // After the position: the counters of a batch are written before it.
+        // Read the counters after the position, because a batch writes its counters before the position.
         Status { counts, ..self.status_at(position, stream.signal.committed()) }
     }
 
-    /// Returns the status at a position in a log that ends before `end`.
+    /// Returns the status for this position. `end` is the exclusive end of the log.
     pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
         let since = |nanos: u64| {
             (nanos > 0).then(|| self.started.elapsed().saturating_sub(Duration::from_nanos(nanos)))

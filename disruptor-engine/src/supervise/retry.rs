@@ -20,11 +20,13 @@ pub enum Failure {
     Event(String),
     /// The event may be at fault. It becomes a dead letter after several attempts.
     Attempt(String),
-    /// The event isn't at fault. It is retried without limit, and its batch stays whole.
+    /// The event isn't at fault. It is retried without limit, and its batch isn't split.
     Wait(String),
-    /// What was done since the position was stored may be lost. The task restarts at that position.
+    /// The work done since the position was last stored may be lost. The task restarts at the stored
+    /// position.
     Rewind(String),
-    /// Somebody must intervene, as the text says. Until then, this is retried like [`Wait`](Self::Wait).
+    /// An operator must intervene, as the message explains. Until then, this is retried like
+    /// [`Wait`](Self::Wait).
     Halt(String),
     /// The inner failure, with the minimum delay before the retry.
     RetryAfter(Duration, Box<Self>),
@@ -86,18 +88,18 @@ pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BoxError>) -> Result<T, S
     }
 }
 
-/// How often an event is attempted, and how long to wait in between.
+/// How many times an event is attempted, and how long to wait between attempts.
 #[derive(Clone, Debug)]
 pub struct Retry {
     attempts: u32,
     backoff: Backoff,
-    /// The event that failed last, and how often.
+    /// The event that failed last, and its number of failures.
     failing: (Sequence, u32),
 }
 
 impl Retry {
-    /// Creates a policy that gives up on an event after this many attempts. The backoff starts again after
-    /// each success and each dead letter.
+    /// Creates a policy that dead-letters an event after this many attempts. The backoff is reset after each
+    /// success and each dead letter.
     #[must_use]
     pub fn new(attempts: u32, backoff: Backoff) -> Self {
         Self { attempts, backoff, failing: (-1, 0) }

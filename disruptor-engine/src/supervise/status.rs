@@ -23,22 +23,24 @@ pub enum AgentState {
 
 /// The status of an agent, as [`Engine::agents`](crate::Engine::agents) returns it, or of a server's stage.
 ///
-/// All numbers but `position` and `counts` start at zero with the agent or stage.
+/// All numbers except `position` and `counts` are reset to zero when the agent or stage is started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Status {
-    /// The name, which is also that of its thread. Workers have a number after it, as in `score_2`.
+    /// The name of the agent or stage, and of its thread. A worker's name ends with a number, as in
+    /// `score_2`.
     pub name: String,
     /// Whether it takes events.
     pub state: AgentState,
     /// It has handled every event below this sequence.
     pub position: u64,
-    /// What became of those events. An engine in memory keeps no counts.
+    /// The outcomes of the events below `position`. An in-memory engine keeps no counts.
     pub counts: Counts,
     /// The number of committed events that it has yet to handle or to replay.
     pub lag: u64,
-    /// The number of events that it has handled and passed on. An agent also counts those that it replays.
+    /// The number of events that it has handled and passed downstream. For an agent, this includes replayed
+    /// events.
     pub handled: u64,
     /// The number of events that it has filtered out or rejected itself.
     pub withheld: u64,
@@ -48,13 +50,13 @@ pub struct Status {
     pub message: Option<Sequence>,
     /// How long it has been handling this event or its batch. A long time means that it is stuck.
     pub busy_for: Option<Duration>,
-    /// How long ago it began its last finished batch.
+    /// The time since the start of its last completed batch.
     pub idle_for: Option<Duration>,
-    /// How often it has failed.
+    /// The number of failures.
     pub errors: u64,
-    /// How often it has resumed after a failure.
+    /// The number of times that it has resumed after a failure.
     pub restarts: u64,
-    /// The number of events that it gave up on.
+    /// The number of events that it has dead-lettered.
     pub dead: u64,
     /// The reason of its last failure.
     pub last_error: Option<String>,

@@ -13,40 +13,41 @@ use super::{AgentState, Failure, Plan, Progress, Retry, Task, catch};
 use crate::consumer::{Consumer, Stopper};
 use crate::registry::{Named, Outcome};
 
-/// When a supervisor wants its next step. A [stop](Stopper::stop) ends every wait.
+/// When the supervisor's next step should run. A [stop](Stopper::stop) interrupts any of these waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
     /// At once.
     Busy,
-    /// When another event is there, or at this time.
+    /// When another event arrives, or at this time.
     Idle(Option<Instant>),
-    /// At this time, because it has failed.
+    /// At this time, when the backoff after a failure ends.
     Backoff(Instant),
-    /// It has stopped, or its stream has ended.
+    /// Never, because the supervisor has stopped or its stream has ended.
     Done,
 }
 
 /// Runs a [`Task`] on the events of a named consumer.
 ///
-/// It has no thread of its own: call [`run`](Self::run) on one, or schedule its [steps](Self::step).
+/// A supervisor has no thread of its own. Call [`run`](Self::run) on a thread that you provide, or schedule
+/// its [steps](Self::step) yourself.
 pub struct Supervisor<T> {
     pub(super) task: T,
-    /// Its next sequence equals the position, except that it is lower during a replay and higher during a
-    /// batch.
+    /// The consumer's next sequence normally equals the position. It is lower during a replay, and higher
+    /// during a batch.
     pub(super) consumer: Consumer,
     pub(super) named: Arc<Named>,
     pub(super) progress: Arc<Progress>,
     pub(super) retry: Retry,
     stopper: Stopper,
-    /// Whether the task has state, or `None` while it must be started.
+    /// Whether the task has state, or `None` if the task has yet to be started.
     pub(super) has_state: Option<bool>,
     pub(super) handled: Mark,
     pub(super) stored: Mark,
     pub(super) stored_at: Instant,
     pub(super) snapshots: Snapshots,
     pub(super) batch: Batch,
-    /// These events get a batch each, to find the one that fails.
+    /// Each of these events is handled in a batch of its own, to find the event that fails.
     pub(super) isolated: Range<Sequence>,
     /// While the task is paused, the event that it waits for.
     awaited: Option<Sequence>,
@@ -115,14 +116,14 @@ impl<T: Task> Supervisor<T> {
         signal.wait(deadline, || is_over().then_some(()));
     }
 
-    /// Whether the stream has ended, so that running again is of no use.
+    /// Whether the stream has ended, so that there is no point in running the supervisor again.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.consumer.core.signal.has_ended()
     }
 
-    /// Handles at most one batch. This blocks for the task and the disk, but never waits for an event or a
-    /// retry.
+    /// Handles at most one batch. This blocks while the task runs and during disk I/O, but never waits for an
+    /// event or a retry.
     pub fn step(&mut self) -> Step {
         let stops = self.stopper.is_stopped();
         self.batch = Batch::at(self.consumer.next);
@@ -184,7 +185,7 @@ impl<T: Task> Supervisor<T> {
         self.checkpoint().map(|()| Step::Done)
     }
 
-    /// Decides what follows from a failure, and goes back to the beginning of the batch.
+    /// Decides how to handle a failure, and rewinds to the start of the batch.
     fn recover(&mut self, failure: &Failure) -> Step {
         let batch = std::mem::take(&mut self.batch);
         let failed_at = match self.consumer.next {
@@ -192,7 +193,7 @@ impl<T: Task> Supervisor<T> {
             next if self.has_state.is_some() => next,
             _ => -1,
         };
-        // A state that the failed batch has touched would get its events twice.
+        // If the failed batch has changed the state, a retry without a restart would apply its events twice.
         if self.task.needs_restart()
             || self.has_state == Some(true)
                 && (batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_)))
@@ -209,7 +210,8 @@ impl<T: Task> Supervisor<T> {
             }
             Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
                 if sequence < self.handled.position {
-                    // Downstream consumers have it already, so it can't become a dead letter.
+                    // Downstream consumers have already received this event, so it can't become a dead
+                    // letter.
                     (halts, reason) = (true, self.replay_error(sequence, &reason));
                 } else if let Err(error) = self.refuse(sequence, Outcome::Dead(reason.clone())) {
                     reason = format!("{reason}; it can't become a dead letter: {}", error.reason());
@@ -221,7 +223,7 @@ impl<T: Task> Supervisor<T> {
         }
         if dead {
             self.retry.reset();
-            // A hook that panics doesn't hold up the next events.
+            // A panic in the hook must not block the next events.
             let _ = catch(|| {
                 self.task.gave_up(&reason);
                 Ok(())
@@ -239,7 +241,7 @@ impl<T: Task> Supervisor<T> {
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
     }
 
-    /// Moves the position and its counts, and wakes those who wait for it.
+    /// Moves the position and its counts, and wakes everything that is waiting for the position.
     #[inline]
     pub(super) fn advance(&mut self, to: Mark) {
         self.handled = to;

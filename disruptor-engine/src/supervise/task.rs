@@ -13,15 +13,16 @@ use crate::registry::Outcome;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Taken {
-    /// Downstream consumers get it.
+    /// Downstream consumers receive the event.
     Passed,
-    /// The task's filter drops it. Nothing is stored: downstream tasks apply the same filter again.
+    /// The task's filter drops the event. Nothing is stored, because downstream tasks apply the same filter
+    /// again.
     Filtered,
-    /// It is withheld from downstream consumers, and the reason is stored.
+    /// The event is withheld from downstream consumers, and the reason is stored.
     Rejected(String),
-    /// It isn't meant for this task, and takes no room in the batch.
+    /// The event isn't meant for this task, and doesn't count toward the batch size.
     Skipped,
-    /// The batch ends before it, and it is redelivered.
+    /// The batch ends before this event, and the event is redelivered.
     Deferred,
 }
 
@@ -44,21 +45,23 @@ pub enum Plan {
 ///
 /// Each method that can fail returns a [`Failure`], which says how to retry.
 pub trait Task {
-    /// Creates the user's handler with an empty state, in place of any earlier one. Events from `position` on
-    /// aren't handled yet. Returns whether the handler has state, which the supervisor then restores.
+    /// Creates the user's handler with an empty state, replacing any earlier handler. `position` is the first
+    /// event that isn't handled yet. Returns whether the handler has state, which the supervisor then
+    /// restores.
     fn start(&mut self, position: Sequence) -> Result<bool, Failure>;
 
-    /// Whether the last failure has left the handler unusable. After a panic, it is always started again.
+    /// Whether the last failure has left the handler unusable. After a panic, the handler is always
+    /// restarted.
     fn needs_restart(&self) -> bool;
 
     /// Returns a snapshot of the state, or `None` if only a replay can rebuild it.
     fn save(&self) -> Option<Vec<u8>>;
 
-    /// Restores a snapshot. An error halts the task, except that one without state may return
+    /// Restores a snapshot. An error halts the task. However, a stateless task may return
     /// [`Unsupported`](std::io::ErrorKind::Unsupported) to ignore the snapshot.
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
 
-    /// Begins a batch, or asks for something else.
+    /// Begins a batch, or returns another plan, such as a pause.
     fn begin(&mut self) -> Result<Plan, Failure>;
 
     /// Takes an event into the batch. In a replay, the event was handled before and only rebuilds the state.
@@ -67,7 +70,8 @@ pub trait Task {
     /// Whether the batch must end after the last event that was read.
     fn is_full(&self) -> bool;
 
-    /// Completes the batch. Returns those of its passed events that turned out to be rejected or dead.
+    /// Completes the batch. Returns the events that `take` reported as passed, but that were rejected or
+    /// dead-lettered in the end.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         Ok(Vec::new())
     }
@@ -75,7 +79,7 @@ pub trait Task {
     /// Called when the event that has just failed became a dead letter.
     fn gave_up(&mut self, _reason: &str) {}
 
-    /// Returns how soon [`begin`](Self::begin) must be called again if no event comes.
+    /// Returns how soon [`begin`](Self::begin) must be called again if no event arrives.
     fn wake_within(&self) -> Option<Duration> {
         None
     }

@@ -34,7 +34,7 @@ pub struct ProcessUsage {
 pub(crate) struct ThreadFiles(OnceLock<PathBuf>);
 
 impl ThreadFiles {
-    /// Remembers the present thread.
+    /// Records the calling thread as the thread to measure.
     pub(crate) fn begin(&self) {
         // The link leads to `PID/task/TID`.
         if let Ok(thread) = fs::read_link("/proc/thread-self") {
@@ -59,7 +59,7 @@ impl ProcessUsage {
     pub(crate) fn now() -> Option<Self> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let threads = fs::read_dir("/proc/self/task").ok()?.flatten();
-        // The kernel adds up `/proc/self/schedstat` for the first thread only.
+        // `/proc/self/schedstat` covers only the main thread, so add up all threads.
         let processor = threads.filter_map(|thread| processor_time(&thread.path().join("schedstat"))).sum();
         Some(Self { processor, memory: field(&status, "VmRSS")? * 1024, threads: field(&status, "Threads")? })
     }

@@ -17,7 +17,7 @@ fn engine() -> EngineBuilder<u64> {
         .stream(Options::new().segment_size(64 << 10).max_event(8 << 10).ring(64).window(16 << 10))
 }
 
-/// An agent that sends what it gets.
+/// An agent that forwards each message to a channel.
 fn reporter(name: &str) -> (AgentOptions<u64>, Receiver<u64>) {
     let (sender, receiver) = channel();
     let agent =
@@ -97,7 +97,7 @@ fn workers_share_the_messages_and_keep_those_of_a_key_together() {
     });
 }
 
-/// Adds numbers, and fails at some of them until it has been created anew often enough.
+/// Adds up numbers. It fails on some of them until it has been restarted often enough.
 struct Sum {
     sum: u64,
     failures: Arc<AtomicU64>,
@@ -106,7 +106,8 @@ struct Sum {
 
 impl Agent<u64> for Sum {
     fn handle(&mut self, number: &u64, context: &mut Context<'_, u64>) -> Result<(), BoxError> {
-        // The state is wrong from here on if the message isn't repeated from the saved one.
+        // This changes the state before the failure. The sum is only correct if the retry starts from the
+        // saved state.
         self.sum += number;
         let attempt = || self.failures.fetch_add(1, Ordering::Relaxed);
         match context.sequence() {

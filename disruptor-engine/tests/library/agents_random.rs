@@ -1,5 +1,5 @@
-//! Agents that panic at random points under load. The others must not notice, and states must be right in the
-//! end.
+//! Agents that panic at random points under load. The other agents must be unaffected, and all final states
+//! must be correct.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,8 @@ use testkit::{LONG, until, within};
 const MESSAGES: u64 = 4_000;
 const PUBLISHERS: u64 = 3;
 
-/// Decides when an agent panics: at about one message in 40, before or after it has changed its state.
+/// Decides when an agent panics. It panics on about one message in 40, either before or after changing its
+/// state.
 #[derive(Clone)]
 struct Chance(Arc<AtomicU64>);
 
@@ -30,7 +31,7 @@ impl Chance {
     }
 }
 
-/// The last state that each agent has reached, by the agent's thread.
+/// The latest state of each agent, keyed by the name of the agent's thread.
 type States = Arc<Mutex<BTreeMap<String, Vec<u64>>>>;
 
 /// Counts the messages of each of 10 keys, and adds their values.

@@ -14,7 +14,7 @@ use disruptor_engine::{
 use disruptor_journal::{Decode, Encode, Encoder};
 use testkit::{LONG, until, within};
 
-/// A message as the build `VERSION` knows it. The second build has added the fee.
+/// The message type in version `VERSION` of a program. The second version adds the fee.
 #[derive(Debug, Default)]
 struct Deposit<const VERSION: u8> {
     amount: u8,
@@ -66,7 +66,8 @@ impl<const V: u8> Agent<Deposit<V>> for Ledger<V> {
     }
 }
 
-/// Publishes these payloads, and runs a build until it is idle or halted. Returns its sums, or why it halted.
+/// Publishes these payloads, and runs one version of the program until it is idle or halted. Returns its
+/// sums, or the reason why it halted.
 fn run<const VERSION: u8>(
     directory: &Path,
     payloads: &[&[u8]],
@@ -138,11 +139,11 @@ fn a_snapshot_that_cannot_be_loaded_halts_the_agent_until_it_is_moved_away() {
     });
 }
 
-/// Counts its messages, and publishes two for each that is below 1,000.
+/// Counts its messages, and publishes two new messages for each number below 1,000.
 struct Echo {
     count: u64,
     shown: Arc<AtomicU64>,
-    /// It waits for this before each message.
+    /// The agent waits for a signal on this channel before each message.
     gate: Option<Arc<Mutex<Receiver<()>>>>,
 }
 
@@ -306,7 +307,8 @@ fn another_number_of_workers_loses_no_message_and_is_refused_with_state() {
     });
 }
 
-/// Adds up numbers, and has no snapshot before the first. It fails once at each number from `fails_from` on.
+/// Adds up numbers, and has no snapshot until it has received a number. It fails once on each number from
+/// `fails_from` on.
 struct Lazy {
     sum: Option<u64>,
     shown: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! Tests that can share a process. Those beside this folder start or observe processes.
+//! Tests that can share a process. Tests that start or observe processes are in the parent directory.
 
 mod agents;
 mod agents_random;

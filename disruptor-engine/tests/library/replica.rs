@@ -1,4 +1,4 @@
-//! Copies of streams: standbys, commits that wait for a copy, and cuts.
+//! Replication of streams: standbys, commits that wait for a replica, and truncation.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -33,7 +33,7 @@ fn take(consumer: &mut Consumer, count: usize) -> Vec<String> {
     (0..count).map(next).collect()
 }
 
-/// Copies everything that the source has.
+/// Replicates everything that the source can read.
 fn copy(source: &mut Source, replica: &mut Replica) {
     let mut batch = Batch::default();
     loop {
@@ -153,7 +153,7 @@ fn a_cut_stream_goes_on_with_other_events() {
     });
 }
 
-/// Closes a stream, and waits until its files are free.
+/// Closes a stream, and waits until its files are unlocked.
 fn close(stream: Stream, directory: &Path) {
     drop(stream);
     assert!(small().open(directory).is_ok());
@@ -172,7 +172,7 @@ fn timers_of_a_standby_fire_once_it_leads() {
         publisher.publish_at(soon, "fired by the leader").expect("published").wait().expect("committed");
         assert_eq!(take(&mut leader.consumer(Start::First), 1), ["fired by the leader"]);
         publisher.publish_at(soon, "fired by the standby").expect("published").wait().expect("committed");
-        // The second timer fires here, too, but its event isn't copied.
+        // The second timer also fires here, but its event isn't replicated.
         let mut batch = Batch::default();
         source.read(&mut batch, usize::MAX).expect("read");
         let mut some = Batch::default();

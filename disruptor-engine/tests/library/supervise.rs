@@ -12,16 +12,16 @@ use testkit::{until, within};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// What the test lets a [`Sender`] do, and what that has done.
+/// The behavior that the test prescribes for a [`Sender`], and a record of what the sender did.
 #[derive(Default)]
 struct Script {
-    /// The results of the next batches, the last one first.
+    /// The results of the next batches, in reverse order.
     responses: Vec<Result<(), Failure>>,
     sync_failure: Option<Failure>,
     sent: Vec<Vec<Sequence>>,
 }
 
-/// Sends batches of up to four events. Their payload can ask for another verdict.
+/// Sends batches of up to four events. An event's payload can request a different verdict.
 struct Sender(Rc<RefCell<Script>>, Vec<Sequence>);
 
 impl Task for Sender {
@@ -97,7 +97,7 @@ fn supervise(stream: &Stream, attempts: u32) -> (Supervisor<Sender>, Rc<RefCell<
     (Supervisor::new(task, consumer, retry, Arc::new(Progress::new("send"))), script)
 }
 
-/// Takes steps until the supervisor is idle. Returns the delays that it asked for, rounded up to hours.
+/// Runs steps until the supervisor is idle. Returns the delays that it requested, rounded up to hours.
 fn drain(supervisor: &mut Supervisor<Sender>) -> Vec<u64> {
     let mut delays = Vec::new();
     loop {
@@ -109,7 +109,7 @@ fn drain(supervisor: &mut Supervisor<Sender>) -> Vec<u64> {
     }
 }
 
-/// Returns the position, and the events that are passed, filtered, rejected, dead, expired and uncounted.
+/// Returns the position, and the numbers of passed, filtered, rejected, dead, expired and uncounted events.
 fn counts(stream: &Stream) -> (u64, [u64; 6]) {
     let status = Progress::new("send").status(stream);
     let it = status.counts;

@@ -29,7 +29,8 @@ fn thousands_of_tasks_on_one_thread_consume_a_stream() {
                 })
             })
             .collect();
-        // All tasks have read the early events by now, or wait for a turn, and the rest comes live.
+        // By now, each task has read the early events or is waiting to be scheduled. The remaining events
+        // arrive live.
         tokio::task::yield_now().await;
         for _ in 0..EVENTS {
             let receipt = publisher.publish("live").expect("open");
