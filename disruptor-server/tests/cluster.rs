@@ -1,5 +1,5 @@
-//! Servers with copies of each other's pipelines, and a real nats-server:
-//! `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
+//! Tests of servers that replicate each other's pipelines. They need a real nats-server: `ci/nats cargo test
+//! -p disruptor-server --test cluster -- --include-ignored`.
 
 mod client;
 
@@ -18,7 +18,7 @@ fn start_nats(scratch: &Path) -> Nats {
     Nats::start(&scratch.join("nats"), Nats::JETSTREAM)
 }
 
-/// Starts a server of the cluster. The first one has no seed.
+/// Starts a server of the cluster. The first server has no seed.
 fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
     let gossip = free_port();
     let settings = ClusterSettings {
@@ -32,7 +32,7 @@ fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server,
     (server.stage("count", Count::default).start().expect("started"), gossip)
 }
 
-/// A custom stage that rejects each event with the number of events so far.
+/// A custom stage that rejects every event, and gives the number of events so far as the reason.
 #[derive(Default)]
 struct Count(u8);
 
@@ -96,7 +96,7 @@ fn pipelines_have_copies_that_take_over() {
         let key = ["Idempotency-Key: payment-7"];
         call(a, events, &key, r#"{"amount": 50}"#).expect(200);
 
-        // The other one takes over when the first stops, and knows what was published.
+        // When the first server stops, the second server takes over and has all published events.
         first.stop(Duration::from_secs(30)).expect("stopped");
         wait(b, |cluster| cluster["pipelines"][0]["leader"] == "b");
         let again = call(b, events, &key, r#"{"amount": 50}"#).expect(200).json();
@@ -108,7 +108,8 @@ fn pipelines_have_copies_that_take_over() {
         let amounts: Vec<_> = read.lines().iter().map(|event| event["data"]["amount"].clone()).collect();
         assert_eq!(amounts, [5, 50]);
 
-        // The first comes back with its copy, and loses it when the pipeline is deleted elsewhere.
+        // The first server restarts with its replica. The replica is removed when the pipeline is deleted
+        // through the other server.
         let (first, _) = start(&nats, scratch.path(), "a", Some(gossip));
         wait(first.address(), |cluster| cluster["pipelines"][0]["leader"] == "b");
         let follow = "GET /api/v1/disruptor/orders/events?follow=true";
@@ -167,7 +168,7 @@ fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
 struct Pair {
     servers: [Option<Server>; 2],
     gossip: [u16; 2],
-    /// The header with a token that may do everything.
+    /// The header with a token that has all permissions.
     admin: String,
     token: Token,
     nats: Option<Nats>,
@@ -181,7 +182,7 @@ const ORDERS: &str = "/api/v1/disruptor/orders";
 const PUBLISH: &str = "POST /api/v1/disruptor/orders/events";
 
 impl Pair {
-    /// Starts NATS, but no server.
+    /// Starts NATS, but neither of the two servers.
     fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
@@ -189,7 +190,7 @@ impl Pair {
         Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, nats, scratch }
     }
 
-    /// Starts both servers. `change` adds to the configuration of each.
+    /// Starts both servers. `change` modifies each server's configuration.
     fn started(change: impl Fn(usize, &mut Value)) -> Self {
         let mut pair = Self::new();
         for node in [A, B] {
@@ -217,7 +218,7 @@ impl Pair {
 
     fn stop(&mut self, node: usize) {
         self.servers[node].take().expect("it runs").stop(Duration::from_secs(30)).expect("stopped");
-        // The server's threads give up the old port a moment later.
+        // Use a new port, because the server's threads release the old port only after a short delay.
         self.gossip[node] = free_port();
     }
 
@@ -233,7 +234,7 @@ impl Pair {
         self.call(node, &format!("GET {path}"), &[], "")
     }
 
-    /// Waits until the JSON at this address satisfies `check`.
+    /// Waits until the JSON response from `path` satisfies `check`.
     fn wait(&self, node: usize, path: &str, check: impl Fn(&Value) -> bool) {
         let mut patience = Patience::default();
         loop {
@@ -254,7 +255,7 @@ impl Pair {
         self.promote(node, definition["name"].as_str().expect("a name"));
     }
 
-    /// Makes a server the leader, and waits until both know that.
+    /// Makes a server the leader, and waits until both servers report the new leader.
     fn promote(&self, node: usize, name: &str) {
         let promote = format!("POST /api/v1/cluster/pipelines/{name}/promote");
         until("the server leads", || self.call(node, &promote, &[], "").status == 200);
@@ -284,7 +285,7 @@ impl Pair {
 impl Drop for Pair {
     fn drop(&mut self) {
         for server in self.servers.iter_mut().filter_map(Option::take) {
-            // Nobody is left to take over.
+            // Don't wait for a handover, because no other server is left to take over.
             let _ = server.stop(Duration::ZERO);
         }
     }
@@ -302,7 +303,7 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
         pair.create(A, json!({"name": "orders", "max_event": "1 KiB"}));
         let standby = pair.server(B).address();
 
-        // The first goes through the quick path, and the second doesn't.
+        // The first request takes the fast path, and the second request doesn't.
         let key = "Idempotency-Key: one";
         assert_eq!(
             pair.call(B, PUBLISH, &[key], "1").expect(200).json(),
@@ -359,7 +360,7 @@ fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
             drop(accept());
             broken.join().expect("answered").expect(502);
 
-            // A leader that hangs holds a request only until it is replaced.
+            // If the leader hangs, a request blocks only until a new leader takes over.
             let hanging = publish();
             let _open = accept();
             pair.promote(B, "orders");
@@ -450,8 +451,8 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
         batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
         assert_eq!(pair.data(B, "audit", 2), [1, 2]);
 
-        // Together they are larger than a message of NATS, and the leaders change while they are on their
-        // way.
+        // Together, these events exceed the maximum size of a NATS message. The leaders change while the
+        // events are in flight.
         let mut expected = vec![json!(0)];
         for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
             let events: Vec<_> = (0..4).map(|n| json!([expected.len() + n, "x".repeat(300_000)])).collect();
@@ -519,7 +520,7 @@ fn the_next_leader_resumes_a_file_input() {
         pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
         let line = |number: usize| std::fs::write(&log, format!("{{\"n\":{number}}}\n")).expect("written");
         line(0);
-        // A leader without the positions would take each rotated file for one from before the input.
+        // Without the stored positions, a new leader would assume that each rotated file predates the input.
         for (number, node) in [(1, B), (2, A)] {
             pair.data(node, "orders", number);
             pair.promote(node, "orders");
@@ -539,7 +540,7 @@ fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
         let mut pair = Pair::started(|_, _| {});
         pair.create(A, json!({"name": "orders"}));
         pair.call(A, PUBLISH, &[], "1").expect(200);
-        // They are listed in the order in which they joined.
+        // The servers are listed in the order in which they joined.
         let both = [json!(["a", "b"]), json!(["b", "a"])];
         pair.wait(A, "/api/v1/cluster", |cluster| both.contains(&cluster["pipelines"][0]["voters"]));
         pair.promote(B, "orders");

@@ -1,5 +1,5 @@
-//! Traces, as a collector for OpenTelemetry gets them. They need the process's only subscriber, so there is
-//! one test in this file.
+//! Tests the traces that an OpenTelemetry collector receives. A process can have only one global subscriber,
+//! so this file has only one test.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -58,7 +58,7 @@ fn requests_and_events_reach_the_collector_with_their_trace() {
         .expect("it listens");
         let answer = std::io::read_to_string(client).expect("it answers");
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        // Stopping sends what is left.
+        // Stopping the server flushes the remaining spans.
         server.stop(LONG).expect("nobody is busy");
         let (head, body) = batches.recv_timeout(LONG).expect("it comes");
         assert!(head.starts_with("POST /v1/traces "), "{head}");

@@ -42,7 +42,7 @@ impl Progress {
     }
 
     pub(super) fn stop(&self) {
-        // Under the lock, so that a thread that is about to sleep sees it.
+        // Notify while holding the lock, so that a thread that is about to sleep doesn't miss the stop flag.
         let _shown = self.shown();
         self.stops.store(true, Ordering::Relaxed);
         self.wakes.notify_all();
@@ -52,7 +52,7 @@ impl Progress {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Sleeps for this time, or until the input is told to stop. Returns whether it should stop.
+    /// Sleeps for `time`, or until the input is told to stop. Returns whether the input should stop.
     pub(super) fn sleep(&self, time: Duration) -> bool {
         let is_running = |_: &mut Shown| !self.is_stopped();
         drop(self.wakes.wait_timeout_while(self.shown(), time, is_running));
@@ -83,13 +83,13 @@ impl Progress {
         self.shown().last_error = Some(error);
     }
 
-    /// The input is blocked until this error is fixed.
+    /// Records an error that blocks the input until it is fixed.
     pub(super) fn wait(&self, error: String) {
         let mut shown = self.shown();
         (shown.state, shown.last_error) = (InputState::Waiting, Some(error));
     }
 
-    /// The input works again.
+    /// Records that the input is working again.
     pub(super) fn resume(&self) {
         self.shown().state = InputState::Running;
     }
@@ -103,7 +103,7 @@ impl Progress {
         self.shown().state = InputState::Ended;
     }
 
-    /// The thread has ended, and writes no more files.
+    /// Records that the thread has exited and will write no more files.
     pub(super) fn finish(&self) {
         self.has_finished.store(true, Ordering::Relaxed);
     }
@@ -130,16 +130,16 @@ impl Progress {
 /// Why an input can't continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// It should stop, or its pipeline is closed.
+    /// The input was told to stop, or its pipeline is closed.
     Asked,
-    /// What it reads is invalid or unreadable.
+    /// The input's source is invalid or unreadable.
     Error(String),
 }
 
-/// What became of some events.
+/// The result of publishing some events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// They are on the disk, with consecutive sequences.
+    /// The events are on disk, with consecutive sequences.
     Published { events: usize, last: Sequence },
     /// The pipeline rejects this event.
     Refused(String),
@@ -150,7 +150,7 @@ pub(super) enum Outcome {
 pub(super) struct Feed {
     inlet: Inlet,
     max_batch_events: usize,
-    /// The sequence after the last event that was published here.
+    /// The sequence after the last event that this feed published.
     next: Sequence,
     pub(super) progress: Arc<Progress>,
 }
@@ -160,13 +160,14 @@ impl Feed {
         Self { inlet, max_batch_events: (ring_size / 4).max(1), next: 0, progress }
     }
 
-    /// Returns the sequence after the last event that was published here.
+    /// Returns the sequence after the last event that this feed published.
     pub(super) fn next_sequence(&self) -> Sequence {
         self.next
     }
 
-    /// Publishes events, and returns when they are on disk. `ids` has the prefix of their ids, and the number
-    /// of the first. The events after a rejected one are published only if `skips_errors`.
+    /// Publishes events, and returns when they are on disk. `ids` holds the prefix of the event ids and the
+    /// number of the first event. If an event is rejected, the following events are published only if
+    /// `skips_errors` is set.
     pub(super) fn publish(
         &mut self,
         events: &Events,
@@ -181,7 +182,7 @@ impl Feed {
             let outcome = self.send(part, &ids.into_iter().flat_map(name).collect::<Vec<_>>())?;
             let is_refused = matches!(outcome, Outcome::Refused(_));
             if is_refused && part.len() > 1 {
-                // One of them is at fault, and the others aren't.
+                // One event caused the rejection, so retry the events individually.
                 parts = part.singles().chain(parts).collect();
                 continue;
             }

@@ -28,7 +28,7 @@ pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
 
-/// How long an input may delay the end of its pipeline to store its position.
+/// How long a stopping pipeline waits for an input to store its position.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A kind of input, implemented by its definition.
@@ -37,7 +37,7 @@ trait Kind {
     /// are relative to the definition.
     fn check(&self, sources: &Sources) -> Vec<Problem>;
 
-    /// Returns what runs on the input's thread, until the feed says to stop.
+    /// Returns the function that runs on the input's thread until the feed tells it to stop.
     fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send>;
 
     /// Whether the input writes to the pipeline's directory, so that stopping must wait for it.
@@ -46,7 +46,7 @@ trait Kind {
 
 /// Returns the kind of an input. This is the only match on [`InputDefinition`].
 fn kind(input: &InputDefinition) -> &dyn Kind {
-    // The lint fails when a variant is missing.
+    // The lint fails if this match omits a variant.
     #[deny(clippy::wildcard_enum_match_arm)]
     match input {
         InputDefinition::Tcp(input) => input,
@@ -79,7 +79,7 @@ pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> V
     invalid_name.into_iter().chain(kind(input).check(sources).into_iter().map(within)).collect()
 }
 
-/// All inputs of a pipeline. Each has a thread.
+/// All inputs of a pipeline. Each input has its own thread.
 #[derive(Debug)]
 pub(crate) struct Inputs {
     directory: PathBuf,
@@ -130,7 +130,7 @@ impl Inputs {
         self.definitions.iter().zip(self.running.get().into_iter().flatten())
     }
 
-    /// Stops all inputs. Afterwards, none writes to the pipeline's directory.
+    /// Stops all inputs. After this returns, no input writes to the pipeline's directory.
     pub(crate) fn stop(&self) {
         self.running().for_each(|(_, progress)| progress.stop());
         let deadline = Instant::now() + STOP_TIMEOUT;

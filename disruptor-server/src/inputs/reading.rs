@@ -69,13 +69,13 @@ pub(super) struct Reading {
     pub(super) name: String,
     pub(super) decoder: Decoder,
     skips_errors: bool,
-    /// The prefix of the events' ids. Without it, they have none.
+    /// The prefix of the event ids. If `None`, the events have no ids.
     pub(super) id: Option<String>,
-    /// The number of events that are dealt with.
+    /// The number of events that have been processed.
     pub(super) events: u64,
-    /// Their checksum, by which a file is recognized after it was edited.
+    /// The checksum of the processed events. It identifies a file after the file was edited.
     pub(super) checksum: u32,
-    /// Events before this one were published in an earlier pass, and are skipped.
+    /// Events with a lower index were published in an earlier pass, and are skipped.
     pub(super) published: u64,
 }
 
@@ -90,7 +90,7 @@ impl Reading {
             let mut events = match found {
                 Ok(events) => events,
                 Err(error) if !error.is_fatal && self.events < self.published => {
-                    // An earlier pass skipped it, or published it under other options.
+                    // An earlier pass skipped this event, or published it with different options.
                     self.events += u64::from(!self.skips_errors);
                     continue;
                 }

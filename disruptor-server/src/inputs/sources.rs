@@ -10,7 +10,8 @@ use disruptor_api::Problem;
 pub(crate) struct Sources {
     directories: Vec<PathBuf>,
     addresses: Vec<SocketAddr>,
-    /// True under `disruptor run`, where the allowlists don't apply and inputs end with their files.
+    /// True under `disruptor run`, where the allowlists don't apply and inputs stop at the end of their
+    /// files.
     pub(crate) is_local: bool,
 }
 

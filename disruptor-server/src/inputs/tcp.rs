@@ -26,7 +26,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// How often blocked threads check whether the input should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a read returns if nothing has arrived.
+/// The errors that a read returns if no data has arrived.
 const TIMEOUTS: [ErrorKind; 3] = [ErrorKind::WouldBlock, ErrorKind::TimedOut, ErrorKind::Interrupted];
 
 /// How long a client may take to read its responses.
@@ -134,7 +134,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
     progress.end();
 }
 
-/// Waits for a connection, for a moment.
+/// Waits briefly for a connection.
 fn is_ready(listener: &TcpListener) -> bool {
     let limit = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.subsec_nanos().into() };
     poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
@@ -143,13 +143,13 @@ fn is_ready(listener: &TcpListener) -> bool {
 /// Tells a client why it is rejected, if acks are enabled.
 fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     if input.answers {
-        // It may be gone, and nobody else needs to know.
+        // Ignore errors, because the client may already have disconnected.
         let _ = stream.set_write_timeout(Some(POLL_INTERVAL));
         let _ = stream.write_all(format!("{}\n", json!({"detail": text})).as_bytes());
     }
 }
 
-/// Publishes the events of a connection until it closes. Returns the error if it broke.
+/// Publishes the events from a connection until it closes. Returns an error if the connection failed.
 fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
@@ -187,8 +187,8 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), 
     Ok(())
 }
 
-/// Publishes the events that are complete, and responds to each. Without responses, an error closes the
-/// connection, so that the client notices.
+/// Publishes the complete events, and sends a response for each event. If acks are disabled, an error closes
+/// the connection, so that the client notices the error.
 fn publish(decoder: &mut Decoder, feed: &mut Feed, mut responses: Option<&mut Vec<u8>>) -> Result<(), Stop> {
     let responds = responses.is_some();
     let mut respond = |line: fmt::Arguments<'_>| {

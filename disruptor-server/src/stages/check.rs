@@ -8,13 +8,13 @@ use super::targets::Origin;
 use super::view::PureStage;
 use super::{Environment, Permissions};
 
-/// The check of one stage. Pointers are relative to its definition.
+/// The state for validating one stage. JSON pointers are relative to the stage's definition.
 pub(super) struct Check<'a> {
     pub(super) environment: &'a Environment,
     /// The stage's name.
     pub(super) name: &'a str,
     pub(super) problems: Vec<Problem>,
-    /// Set by a filter or a map, which downstream stages and readers apply again.
+    /// Set if the stage is a filter or a map. Downstream stages and readers evaluate it again.
     pub(super) pure: Option<PureStage>,
 }
 
@@ -37,7 +37,8 @@ impl<'a> Check<'a> {
         (!self.environment.is_dry_run).then_some(&self.environment.permissions)
     }
 
-    /// Rejects the placeholder in a definition that was read from a server and sent back.
+    /// Rejects secrets that are only the placeholder. This happens when a definition is read from a server
+    /// and sent back unchanged.
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);

@@ -10,14 +10,15 @@ use disruptor_engine::{BoxError, Event};
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Kind};
 
-/// A custom stage. The server creates it on a thread of its own, at the start and after a panic.
+/// A custom stage. The server creates the stage on a dedicated thread at startup, and again after a panic.
 ///
 /// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. Its captured state is lost on each
 /// restart, unless it is [`replayed`].
 ///
-/// A stage with state implements [`save`](Self::save) and [`load`](Self::load). After an error, a panic, a
-/// restart or a failover, the server creates it again, loads its last snapshot, and replays the events since.
-/// So the same events must lead to the same state, and side effects may be repeated.
+/// A stateful stage implements [`save`](Self::save) and [`load`](Self::load). After an error, a panic, a
+/// restart or a failover, the server recreates the stage, loads its last snapshot, and replays the events
+/// that followed the snapshot. The stage must therefore be deterministic, and its side effects may be
+/// repeated.
 ///
 /// ```
 /// use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
@@ -43,7 +44,7 @@ use super::{Check, Context, Kind};
 /// }
 /// ```
 pub trait Stage: Send {
-    /// Handles an event. It has the data that the upstream maps have given it.
+    /// Handles an event. The event's data is the output of the upstream maps.
     ///
     /// # Errors
     /// After an error, the event is retried. After five attempts, it becomes a
@@ -55,10 +56,10 @@ pub trait Stage: Send {
         None
     }
 
-    /// Restores a snapshot that [`save`](Self::save) returned, perhaps in an earlier build.
+    /// Restores a snapshot that [`save`](Self::save) returned. The snapshot may come from an earlier build.
     ///
     /// # Errors
-    /// An error halts the stage, and its status says how to recover.
+    /// An error halts the stage. The stage's status then explains how to recover.
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let _ = snapshot;
         Err(std::io::Error::new(
@@ -68,15 +69,16 @@ pub trait Stage: Send {
         .into())
     }
 
-    /// Whether the stage has state. Without snapshots, each start replays all events to rebuild it.
+    /// Whether the stage has state. If the stage takes no snapshots, all events are replayed at every start
+    /// to rebuild the state.
     fn has_state(&self) -> bool {
         self.save().is_some()
     }
 }
 
-/// Rebuilds a stage's state by replaying all events whenever the stage is created. This needs no
-/// [`save`](Stage::save), but takes longer as the pipeline grows, and halts the stage once retention has
-/// removed an event.
+/// Rebuilds a stage's state by replaying all events whenever the stage is created. The stage doesn't have to
+/// implement [`save`](Stage::save). However, the replay takes longer as the pipeline grows, and the stage
+/// halts once retention has removed an event.
 pub fn replayed(stage: impl Stage) -> impl Stage {
     struct Replayed<S>(S);
 

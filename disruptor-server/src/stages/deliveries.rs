@@ -1,4 +1,4 @@
-//! Publishes a stage's events to other pipelines, so that each arrives once.
+//! Publishes a stage's events to other pipelines, so that each event arrives exactly once.
 //!
 //! Every event gets an id that identifies its origin. A pipeline deduplicates against the ids of its last
 //! 100,000 events, so events that are resent after a crash aren't published twice. To stay within that
@@ -20,7 +20,7 @@ use crate::inlet::{Inlet, InletError};
 /// its deduplication window.
 const MAX_UNSTORED_EVENTS: Sequence = 25_000;
 
-/// How the ids of routed events begin.
+/// The prefix of the ids of routed events.
 const ID_PREFIX: &str = "route/";
 
 /// Publishes events to other pipelines in batches.
@@ -40,12 +40,13 @@ struct Target {
     /// The sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     last: Sequence,
-    /// The source sequence of the last pending event, and of the last delivered one.
+    /// The source sequences of the last pending event and of the last delivered event.
     newest: Option<Sequence>,
     delivered: Option<Sequence>,
 }
 
-/// An event that is waiting to be published. Servers send it to each other, so its fields are a wire format.
+/// An event that is waiting to be published. Servers send this struct to each other, so its fields are a wire
+/// format.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Delivery {
     id: String,
@@ -79,10 +80,10 @@ impl Delivery {
     }
 }
 
-/// Returns an id that this event has in every target, however often it is sent there.
+/// Returns the event's id for deduplication. The id is the same for every target and every retry.
 ///
-/// A pipeline that was deleted and created again counts from 0, so the id includes the time. A routed event
-/// keeps a time that its whole batch shares, so its own id goes in too.
+/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time.
+/// Routed events of one batch all have the same time, so the id also includes the event's own id.
 pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
     let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {
@@ -132,8 +133,8 @@ impl Deliveries {
         target.newest = Some(event.sequence);
     }
 
-    /// Whether the target has this event already. A batch is retried for as long as another target fails, and
-    /// this one may forget the ids meanwhile.
+    /// Whether this event was already delivered to the target. A batch is retried for as long as any other
+    /// target fails, and meanwhile the ids may leave this target's deduplication window.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
         self.targets.get(target).is_some_and(|target| target.delivered >= Some(sequence))
     }
@@ -181,7 +182,7 @@ impl Deliveries {
                 }
                 Err(error) => {
                     if error == InletError::Refused(PublishError::Closed) {
-                        // There may be a new pipeline with this name.
+                        // The pipeline may have been recreated under the same name.
                         (target.inlet, target.first_unstored) = (None, None);
                     }
                     let reason = format!("cannot publish to the pipeline `{name}`: {error}");
@@ -205,7 +206,7 @@ impl Deliveries {
         self.targets.values().any(is_far)
     }
 
-    /// The stage's position is stored.
+    /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
         self.targets.values_mut().for_each(|target| target.first_unstored = None);
     }

@@ -1,5 +1,5 @@
-//! The stages `filter` and `map`. A stage's thread evaluates each event, keeps the counts, and finds the
-//! events that fail. Downstream stages and readers then apply the same filters again.
+//! The `filter` and `map` stages. A stage's thread evaluates each event, updates the counters, and detects
+//! the events that fail. Downstream stages and readers then apply the same filters again.
 
 use disruptor_api::Secret;
 use disruptor_engine::Event;
@@ -45,7 +45,7 @@ impl<'a> Kind<'a> for Filter<'a> {
 }
 
 struct Pure {
-    /// This stage alone.
+    /// A view that contains only this stage.
     view: View,
 }
 

@@ -22,7 +22,7 @@ pub(crate) trait Handler: Send {
     /// Begins a batch. If the previous batch failed, its events are redelivered.
     fn begin(&mut self) {}
 
-    /// Takes an event into the batch.
+    /// Adds an event to the batch.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure>;
 
     /// Completes the batch. Its events count as handled afterwards.
@@ -49,7 +49,7 @@ pub(crate) trait Handler: Send {
     /// Called once the position is stored.
     fn stored(&mut self) {}
 
-    /// Whether a new handler must get the state of the last one, from a snapshot or by a replay.
+    /// Whether a new handler must restore the previous handler's state, from a snapshot or by a replay.
     fn has_state(&self) -> bool {
         false
     }

@@ -40,7 +40,7 @@ pub use permissions::Allowed;
 pub(crate) use permissions::Permissions;
 use view::PureStage;
 
-/// The size at which a batch takes no more events.
+/// The size in bytes at which a batch is full.
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// A kind of stage, implemented by its definition. Pointers are JSON pointers relative to that definition.
@@ -54,13 +54,13 @@ trait Kind<'a> {
     /// Returns how to create the running stage. The definition has passed [`check`](Self::check).
     fn build(&self, context: &Context<'_>) -> Recipe;
 
-    /// Returns every secret with its pointer. A definition that has `***` there is rejected.
+    /// Returns every secret with its pointer. A definition is rejected if one of its secrets is `***`.
     fn secrets(&self) -> Vec<(String, &'a Secret)>;
 
     /// Returns every pipeline that the stage publishes to, with its pointer, so that cycles can be rejected.
     fn targets(&self) -> Vec<(String, &'a str)>;
 
-    /// Whether the stage runs in a dry run. Otherwise a stage that passes every event replaces it.
+    /// Whether the stage runs in a dry run. If not, it is replaced by a stage that passes every event.
     fn runs_in_dry_run(&self) -> bool {
         false
     }
@@ -68,7 +68,7 @@ trait Kind<'a> {
 
 /// Returns the kind of a stage. This is the only match on [`StageDefinition`].
 fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
-    // The lint fails when a variant is missing.
+    // The lint fails if this match omits a variant.
     #[deny(clippy::wildcard_enum_match_arm)]
     match stage {
         StageDefinition::Filter(text) => Box::new(filter::Filter { text, is_map: false }),
@@ -89,7 +89,7 @@ pub(crate) struct Environment {
     pub(crate) custom: Registry,
     pub(crate) permissions: Arc<Permissions>,
     pub(crate) neighbours: Arc<Neighbours>,
-    /// True while examples run: stages have no effects, so they need no permissions.
+    /// True while examples run. Stages then have no side effects, so they need no permissions.
     pub(crate) is_dry_run: bool,
 }
 
@@ -114,7 +114,7 @@ impl Context<'_> {
     }
 }
 
-/// Returns the kind of the stage that a flow calls `name`. Without a definition, that is a custom stage.
+/// Returns the kind of the stage called `name` in the flow. A stage without a definition is a custom stage.
 fn kind_of<'a>(definition: &'a Definition, name: &'a str) -> Box<dyn Kind<'a> + 'a> {
     definition.stages.get(name).map_or_else(|| Box::new(custom::Custom(name)) as _, kind)
 }

@@ -31,11 +31,11 @@ pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
 struct Neighbour {
     number: u64,
     inlet: Inlet,
-    /// The pipelines to which its stages publish.
+    /// The pipelines to which this pipeline's stages publish.
     targets: BTreeSet<String>,
 }
 
-/// Removes a pipeline from its neighbours when it is dropped.
+/// A guard that removes a pipeline from the graph when dropped.
 #[derive(Debug)]
 pub(crate) struct Membership {
     neighbours: Arc<Neighbours>,
@@ -57,7 +57,7 @@ impl Neighbours {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a pipeline, unless its events could come back to it.
+    /// Adds a pipeline to the graph, unless that would create a cycle.
     pub(crate) fn add(
         self: &Arc<Self>,
         definition: &Definition,
@@ -72,13 +72,13 @@ impl Neighbours {
         Ok(Membership { neighbours: Arc::clone(self), name: definition.name.clone(), number })
     }
 
-    /// Finds out whether the events of a pipeline could come back to it.
+    /// Checks whether adding a pipeline would create a cycle.
     pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
         let open = self.open();
         check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))
     }
 
-    /// Returns access to a pipeline, or says that there is none.
+    /// Returns a handle for publishing to a pipeline, or an error if the pipeline doesn't exist.
     pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
         let open = self.open();
         if let Some(neighbour) = open.get(name) {
@@ -117,7 +117,7 @@ fn check<'a>(
     Ok(())
 }
 
-/// Returns the pipelines from `from` to `to` through which events can pass.
+/// Returns a chain of pipelines along which events can flow from `from` to `to`.
 fn find_path<'a>(
     from: &str,
     to: &str,

@@ -20,7 +20,7 @@ pub struct Allowed {
     /// `127.0.0.1:9000` or `10.0.0.0/8`. If the list is empty, they may call none. If a name resolves to a
     /// private address, that address must be listed too.
     pub targets: Vec<String>,
-    /// The directories in which `file` stages may write, besides that of the pipeline.
+    /// The directories in which `file` stages may write, in addition to the pipeline's own directory.
     pub directories: Vec<PathBuf>,
     /// PEM files with CA certificates, such as your company's, that `http` and `nats` stages trust in
     /// addition to Mozilla's list.
@@ -48,7 +48,8 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    /// Returns the permissions even if there are errors, so that stages aren't reported for them too.
+    /// Returns the permissions even if some entries are invalid, so that the same errors aren't reported
+    /// again for each stage.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let targets =
@@ -97,7 +98,7 @@ impl Permissions {
     }
 }
 
-/// Finds the program of a command, as the OS will.
+/// Locates a command's executable in the same way as the OS.
 fn check_program(command: &[String]) -> Result<(), String> {
     let program = command.first().ok_or("it has no command")?;
     let is_executable =

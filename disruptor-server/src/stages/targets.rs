@@ -1,5 +1,5 @@
-//! The targets that stages may call. Both the name and the address that it resolves to are checked, because
-//! whoever controls a name can point it at a private address.
+//! The targets that stages may call. Both the host name and its resolved address are checked, because the
+//! owner of a name can point it at a private address.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +16,7 @@ pub(super) struct Targets {
     allowed: Vec<Target>,
 }
 
-/// A host, with a port unless all are allowed.
+/// A host and an optional port. Without a port, all ports are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Target {
     host: Host,
@@ -26,7 +26,7 @@ struct Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Host {
     Name(String),
-    /// All names that end in this, which begins with a dot.
+    /// All names with this suffix. The suffix begins with a dot.
     Below(String),
     Network(IpNet),
 }
@@ -140,12 +140,14 @@ impl Targets {
         if problems.is_empty() { Ok(Self { allowed }) } else { Err(problems) }
     }
 
-    /// Says why stages may not call this host at all. Its addresses are checked for each connection.
+    /// Returns an error if stages may not call this host at all. The host's addresses are checked separately
+    /// for each connection.
     pub(super) fn check(&self, origin: &Origin) -> Result<(), String> {
         if self.allows(origin) { Ok(()) } else { Err(format!("this server may not call `{origin}`")) }
     }
 
-    /// Returns those of a host's addresses that stages may connect to, or says why there are none.
+    /// Returns the host's addresses that stages may connect to, or an error that explains why none is
+    /// allowed.
     pub(super) fn select(&self, origin: &Origin, found: &[SocketAddr]) -> Result<Vec<SocketAddr>, String> {
         let allowed: Vec<_> = found.iter().copied().filter(|it| self.allows_resolved(*it)).collect();
         match found.first() {

@@ -40,11 +40,11 @@ impl PureStage {
 /// What happened to an event on its way through the stages of a [`View`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Passage {
-    /// It has passed all of them.
+    /// The event passed all stages.
     Passed,
-    /// The stage with this index didn't let it pass.
+    /// The stage with this index filtered the event out.
     Stopped(usize),
-    /// The stage with this index can't handle it.
+    /// The stage with this index failed on the event.
     Failed(usize, String),
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct View {
     has_maps: bool,
     /// The data of the last event, if a map has changed it.
     data: String,
-    /// Where a map writes while it reads `data`.
+    /// The output buffer for a map whose input is `data`.
     spare: String,
 }
 
@@ -73,8 +73,8 @@ impl View {
         &self.stages[index].name
     }
 
-    /// Sends an event through all stages. [`see`](Self::see) then returns it as it appears downstream of
-    /// them.
+    /// Runs an event through all stages. [`see`](Self::see) then returns the event as downstream stages see
+    /// it.
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
         // Each stage reads the JSON that the last map wrote, exactly as the stage's own thread did.
         let mut is_mapped = false;
@@ -99,7 +99,7 @@ impl View {
         Passage::Passed
     }
 
-    /// Returns the event that has just passed, with the data that the maps have given it.
+    /// Returns the event that has just passed, with its data replaced by the output of the maps.
     pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
         if self.has_maps { event.with_payload(self.data.as_bytes()) } else { event }
     }

@@ -1,4 +1,4 @@
-//! What browsers send, directly and through a proxy that replaces `Host`.
+//! Requests from browsers, sent directly or through a proxy that replaces `Host`.
 
 use disruptor_server::{Role, Server, Token};
 

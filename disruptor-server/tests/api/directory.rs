@@ -1,4 +1,4 @@
-//! A data directory that somebody else uses or removes.
+//! Tests in which another process uses or removes the data directory.
 
 use std::time::Duration;
 

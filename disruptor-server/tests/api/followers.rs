@@ -1,4 +1,4 @@
-//! Readers that follow a pipeline: they miss nothing, or learn why.
+//! Readers that follow a pipeline either receive every event or are told why they can't.
 
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -85,7 +85,7 @@ fn a_follower_resumes_after_a_change_and_a_restart_but_not_in_another_pipeline()
     call(address, &format!("DELETE {PIPELINE}"), &[], b"").expect(204);
     curl(address, "/api/v1/disruptor", "name: orders").expect(201);
     resume("Last-Event-ID: 1").expect(410);
-    // The new pipeline is shorter than the old one, and then longer.
+    // The new pipeline is shorter than the old pipeline in the first round, and longer in the second.
     for _ in 0..2 {
         for header in [&before, &after] {
             assert_eq!(resume(header).expect(410).json()["code"], "pipeline_replaced");

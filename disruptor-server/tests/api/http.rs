@@ -47,7 +47,7 @@ fn a_connection_takes_requests_of_every_kind_in_turn() {
     let (mut stream, mut idle) = (stream.expect("connected"), idle.expect("connected"));
     let publish = |mut stream: &TcpStream, path: &str| {
         write!(stream, "POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 7\r\n\r\n").expect("sent");
-        // The server sees the head on its own.
+        // Pause, so that the server receives the request head separately from the body.
         thread::sleep(Duration::from_millis(20));
         write!(stream, "{{\"a\":1}}").expect("sent");
         read_head(stream.try_clone().expect("cloned")).end()
@@ -86,7 +86,7 @@ fn files_are_published_alike_however_they_were_saved() {
         let published = curl(server.address(), EVENTS, file).expect(200).json();
         assert_eq!(published["events"], 2);
     }
-    // As lines, too, except for the array and what has no line ends.
+    // Send the files as lines too, except for the array and the input without line breaks.
     for file in [files[0], files[2], files[4]] {
         assert_eq!(
             call(server.address(), &format!("POST {EVENTS}"), &[LINES], file).expect(200).json()["events"],
@@ -196,7 +196,7 @@ fn readers_follow_and_resume_in_every_format() {
 
     assert_eq!(get(address, &format!("{EVENTS}?from=1&limit=2&bare=true")).expect(200).text(), "1\n2\n");
     assert_eq!(get(address, &format!("{EVENTS}?from=10")).expect(200).text(), "");
-    // Readers end when the server stops, and don't hold it up.
+    // Readers are disconnected when the server stops, and don't delay the shutdown.
     server.stop(Duration::from_secs(60)).expect("stopped");
     assert_eq!(live.end().body, b"");
 }
@@ -449,7 +449,7 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     let server = start(scratch.path());
     curl(server.address(), "/api/v1/disruptor", "name: audit").expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
-    // A file in the place of a directory.
+    // Replace the directory with a file.
     std::fs::remove_dir_all(scratch.path().join("orders/stream")).expect("removed");
     std::fs::write(scratch.path().join("orders/stream"), "").expect("written");
 
@@ -462,7 +462,7 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     let health = get(server.address(), "/health").expect(503).json();
     assert!(health["problems"]["orders"].is_string(), "{health}");
 
-    // Once the cause is gone, a reload opens it.
+    // Once the cause is fixed, a reload opens the pipeline.
     std::fs::remove_file(scratch.path().join("orders/stream")).expect("removed");
     server.reload().expect("valid");
     curl(server.address(), EVENTS, "1").expect(200);
@@ -495,7 +495,7 @@ fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
     std::fs::write(&file, "server.limits.requests = 1\n").expect("written");
     let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
     let server = builder.start().expect("started");
-    // On a busy machine, each of the first requests may fall into a second of its own.
+    // On a busy machine, each of the first requests may land in a different second.
     let mut answers = (0..1_000).map(|_| get(server.address(), "/api/v1/version"));
     let refused = answers.find(|answer| answer.status != 200).expect("there were too many");
     assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));

@@ -1,4 +1,5 @@
-//! Idempotency keys: a retry stores nothing twice, and nothing else passes for a retry.
+//! Tests of idempotency keys. A retry never stores an event twice, and a different request is never mistaken
+//! for a retry.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};

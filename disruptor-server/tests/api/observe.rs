@@ -111,13 +111,13 @@ fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_b
         for_agent.wait();
         Ok(())
     });
-    // The server takes the limits of the engine's own hook.
+    // The server uses the alert limits that are set for the engine's own hook.
     let limits = AlertLimits::default().critical_after(Duration::from_millis(1));
     let engine = Arc::new(Engine::builder().agent(risk).on_alert(limits, |_| {}).start().expect("started"));
     let server = builder(&scratch).agents_as("trades", Arc::clone(&engine)).start().expect("started");
     let address = server.address();
     let _ = engine.publisher().publish(1).expect("published");
-    // Nobody asks for the alerts.
+    // The test deliberately doesn't request the alerts.
     let health = || get(address, "/health").expect(200).json();
     until("it is critical", || health() == json!({"healthy": true, "problems": {}, "status": "critical"}));
     let alert = r#"alert{pipeline="trades",stage="risk",kind="stuck",level="critical"}"#;
@@ -257,7 +257,7 @@ fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
         || history()["stages"][0]["latency_p99"].as_array().is_some_and(|it| it.iter().any(Value::is_number));
     until("the history has the latency", has_latency);
 
-    // The start measures the disk at once.
+    // The server measures disk usage immediately at startup.
     server.stop(Duration::from_secs(60)).expect("stopped");
     let server = builder(&scratch).start().expect("started");
     assert!(metric(server.address(), r#"pipeline_disk_bytes{pipeline="orders"}"#) > Some(0.0));

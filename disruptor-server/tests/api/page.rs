@@ -14,7 +14,7 @@ fn the_address_of_the_server_answers_with_the_dashboard_and_strict_headers() {
     assert!(!policy.contains("unsafe"), "{policy}");
     assert_eq!(page.header("x-content-type-options"), Some("nosniff"));
 
-    // Every file that the page or a script names is there, with the type that the browser insists on.
+    // Every file that the page or a script references is served, with the content type that browsers require.
     let style = get(server.address(), "/page/style.css").expect(200);
     assert_eq!(style.header("content-type"), Some("text/css; charset=utf-8"));
     let mut scripts = vec!["main.js".to_owned()];

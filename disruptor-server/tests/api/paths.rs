@@ -1,4 +1,5 @@
-//! The fast path for small publish requests against hyper: the same bytes have the same effect on both.
+//! Compares the fast path for small publish requests with hyper. The same bytes must have the same effect on
+//! both paths.
 
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -78,7 +79,8 @@ fn request() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Sends bytes in two writes, and returns the lines of all responses, each head's in alphabetical order.
+/// Sends bytes in two writes, and returns the lines of all responses. The lines of each response head are
+/// sorted alphabetically.
 fn exchange(mut stream: TcpStream, bytes: &[u8], cut: usize) -> Vec<Vec<String>> {
     stream.set_nodelay(true).and(stream.set_read_timeout(Some(LONG))).expect("set");
     // The server may close the connection after an invalid request.
@@ -95,7 +97,7 @@ fn exchange(mut stream: TcpStream, bytes: &[u8], cut: usize) -> Vec<Vec<String>>
     text.split("HTTP/1.1 ").skip(1).map(response).collect()
 }
 
-/// Returns a connection that hyper serves, because its first request isn't for the fast path.
+/// Returns a connection that hyper serves, because the fast path can't handle its first request.
 fn connect_to_hyper(server: SocketAddr) -> TcpStream {
     let mut stream = TcpStream::connect(server).expect("connected");
     write!(stream, "GET /api/v1/version HTTP/1.1\r\n\r\n").expect("sent");
@@ -118,8 +120,8 @@ fn both_paths_respond_and_store_alike() {
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let result = runner.run(&(vec(request(), 1..4), any::<prop::sample::Index>()), |(requests, cut)| {
         let bytes = requests.concat();
-        // Hyper closes a connection if it refuses a request whose body is still on its way, so that what
-        // follows would depend on timing.
+        // Hyper closes the connection if it rejects a request before the body has arrived. The result of any
+        // later request would then depend on timing.
         let cut = if requests.len() == 1 { cut.index(bytes.len()) } else { 0 };
         let direct = exchange(TcpStream::connect(fast.address()).expect("connected"), &bytes, cut);
         let expected = exchange(connect_to_hyper(hyper.address()), &bytes, cut);

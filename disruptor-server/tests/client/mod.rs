@@ -10,7 +10,7 @@ use std::time::Duration;
 use disruptor_server::Server;
 use serde_json::Value;
 
-/// An answer that has ended.
+/// A complete response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -46,7 +46,7 @@ impl Answer {
     }
 }
 
-/// An answer that is still coming.
+/// A response that is still being received.
 pub(crate) struct Live {
     pub(crate) status: u16,
     pub(crate) head: String,
@@ -56,7 +56,7 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Reads the rest of a chunk or of the body, or nothing at the end.
+    /// Reads the rest of the current chunk or of the body. Returns no bytes at the end of the response.
     fn part(&mut self) -> Vec<u8> {
         if self.is_chunked {
             let mut size = String::new();
@@ -90,7 +90,7 @@ impl Live {
     }
 }
 
-/// Sends a request with these headers, and returns when the head of the answer has come.
+/// Sends a request with these headers, and returns when the response head has arrived.
 pub(crate) fn begin(server: SocketAddr, request: &str, headers: &[&str], body: &[u8]) -> Live {
     let mut stream = TcpStream::connect(server).expect("connected");
     stream.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
@@ -102,7 +102,7 @@ pub(crate) fn begin(server: SocketAddr, request: &str, headers: &[&str], body: &
     };
     let host = if lines.contains("Host:") { String::new() } else { format!("Host: {server}\r\n") };
     write!(stream, "{request} HTTP/1.1\r\n{host}{length}{lines}\r\n").expect("sent");
-    // The server may answer before it has read everything.
+    // The server may respond before it has read the whole request.
     let _ = stream.write_all(body);
     read_head(stream)
 }

@@ -12,7 +12,8 @@ use testkit::{LONG, within};
 
 use super::{await_error, create, definition, publish, settle};
 
-/// Adds up numbers, and rejects each event with the sum so far. 13 always fails, and 7 panics once.
+/// Adds up numbers, and rejects every event with the running sum as the reason. The event 13 always fails,
+/// and the event 7 panics once.
 struct Sum {
     sum: u64,
     panics: Arc<AtomicU64>,
@@ -21,7 +22,7 @@ struct Sum {
 impl Stage for Sum {
     fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError> {
         let number: u64 = str::from_utf8(event.payload())?.parse()?;
-        // The state is wrong from here on, unless a failure restores it.
+        // If this event fails, the sum is wrong until the server restores the state.
         self.sum += number;
         assert!(number != 7 || self.panics.fetch_add(1, Ordering::Relaxed) > 0, "the first attempt");
         if number == 13 { Err("never".into()) } else { Ok(Verdict::Reject(self.sum.to_string())) }
@@ -87,7 +88,8 @@ fn state_survives_errors_panics_and_restarts() {
     });
 }
 
-/// Makes this test the process that is killed, and names its directory.
+/// This variable makes the test run as the child process that gets killed. Its value is the child's
+/// directory.
 const CHILD: &str = "DISRUPTOR_TEST_CHILD_DIRECTORY";
 
 #[test]
@@ -95,12 +97,12 @@ fn state_survives_a_kill() {
     if let Some(directory) = std::env::var_os(CHILD) {
         let pipeline = create(Path::new(&directory), ALL, &kinds());
         numbers(&pipeline, &[1, 2]);
-        // The snapshot has the first two events. The others are replayed, or handled again.
+        // The snapshot covers the first two events. The remaining events are replayed, or handled again.
         pipeline.stop(LONG);
         pipeline.start();
         numbers(&pipeline, &[3, 4]);
         println!("\nhandled");
-        // This ends with the parent, if that doesn't get to kill it.
+        // Block until the parent exits, so that the child also exits if the parent fails to kill it.
         std::io::stdin().lines().for_each(drop);
         return;
     }

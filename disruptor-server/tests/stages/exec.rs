@@ -1,4 +1,4 @@
-//! Programs that answer events.
+//! Tests of the `exec` stage, which pipes events to a program.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use testkit::within;
 
 use crate::{create, definition, publish, read_all, settle};
 
-/// Answers each order with a score, refuses some, and ends at others.
+/// A script that responds to each order with a score. It rejects some orders, and exits on some others.
 const SCORE: &str = r#"while read -r order; do case "$order" in
     *large*) echo '{"reject": "too large"}' ;;
     *broken*) echo '{"error": "it has no price"}' ;;
@@ -57,7 +57,7 @@ fn program_scores_refuses_and_survives_what_ends_it() {
             assert_eq!((status[0].handled, status[0].withheld, status[0].failed), (4, 1, 2));
             assert_eq!(status[1].handled, 4, "later stages get the others");
 
-            // Each answer is there once, although the program was started again.
+            // Each response was published exactly once, although the program was restarted.
             let answers = read_all(scores.reader(None, Start::First).expect("the journal"));
             let expected = ["a", "b", "c"].map(|name| format!("{{\"scored\": \"{name}\"}}"));
             assert_eq!(answers.into_iter().map(|it| it.1).collect::<Vec<_>>(), expected);

@@ -1,4 +1,4 @@
-//! The `file` stage, while others work in its directory.
+//! Tests of the `file` stage while other stages and programs modify its directory.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -38,7 +38,7 @@ impl Rig {
         create(&self.scratch.path().join(name), &text, &self.kinds)
     }
 
-    /// Opens a pipeline again as after a crash before `save` has stored any position.
+    /// Reopens a pipeline as if it had crashed before the `save` stage stored any position.
     fn crash(&self, pipeline: Pipeline) -> Pipeline {
         let directory = self.close(pipeline);
         fs::remove_dir_all(directory.join("stream/consumers/save")).expect("removed");
@@ -57,7 +57,7 @@ impl Rig {
         names
     }
 
-    /// Returns the events in the files whose names go on like this after the sequence.
+    /// Returns the events in the files whose names have `end` after the sequence.
     fn numbers(&self, end: &str) -> Vec<i64> {
         let names = self.names().into_iter().filter(|name| name.get(20..) == Some(end));
         names.flat_map(|name| numbers(&self.out.join(name))).collect()

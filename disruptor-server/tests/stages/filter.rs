@@ -1,4 +1,4 @@
-//! Filters and maps in a row. The language itself is tested in `disruptor-filter`.
+//! Chains of filters and maps. The filter language itself is tested in `disruptor-filter`.
 
 use super::*;
 
@@ -6,7 +6,7 @@ use super::*;
 fn readers_see_what_each_stage_saw() {
     within("readers see what each stage saw", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        // NaN becomes null between two stages. A reader that kept it would drop the event at `check`.
+        // NaN becomes null between two stages. If a reader kept the NaN, it would drop the event at `check`.
         let text = "name: orders\nflow: < hide -> check -> label -> save >\nstages:\n  \
                     hide: {map: 'del(.row[1], .row[2], .user.card) | .meta.rate = nan'}\n  \
                     check: {filter: '.meta.rate == null'}\n  \

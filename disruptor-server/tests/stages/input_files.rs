@@ -1,5 +1,5 @@
-//! File inputs with files that are odd, edited, or were read by an earlier release. The CLI's tests have a
-//! model of rotation.
+//! File inputs whose files are unusual, were edited, or were read by an earlier release. Rotation is covered
+//! by a model in the CLI's tests.
 
 use std::fs;
 use std::path::PathBuf;
@@ -50,7 +50,7 @@ impl Rig {
         self.pipeline = Some(create(&self.scratch.path().join("a"), &text, &reading(&self.path(""))));
     }
 
-    /// Runs something while the pipeline is closed.
+    /// Runs `change` while the pipeline is closed.
     fn while_down(&mut self, change: impl FnOnce(&Self)) {
         self.pipeline = None;
         change(self);
@@ -61,7 +61,8 @@ impl Rig {
         }
     }
 
-    /// The last event must be one that is published after any duplicate would be.
+    /// Choose a last expected event that is published after any possible duplicate, so that duplicates are
+    /// detected.
     #[track_caller]
     fn expect(&self, expected: &[&str]) {
         assert_eq!(events(self.pipeline.as_ref().expect("it runs"), expected.len()), expected);
@@ -131,7 +132,7 @@ fn file_with_an_error_resumes_when_it_is_corrected_and_restarts_when_it_is_empti
         let is_waiting_at =
             |line| move |it: &InputStatus| it.state == "waiting" && it.problems[0].contains(line);
         rig.status(is_waiting_at("line 2"));
-        // The editor keeps a backup, and changes every line end.
+        // The editor keeps a backup, and changes every line ending.
         rig.shell(r"printf '1\r\n2\r\n3\r\ny\r\n' > new; ln a.log a.log.bak; mv new a.log");
         rig.status(is_waiting_at("line 4"));
         rig.shell("seq 5 9 > a.log");
@@ -242,7 +243,8 @@ fn input_without_its_positions_reuses_no_ids() {
 
 #[test]
 fn positions_of_the_first_release_are_resumed() {
-    // It stored an offset for lines, and for a table only the size at which it was read.
+    // The earlier release stored an offset for line-based files. For a CSV file, it stored only the file's
+    // size at the time of reading.
     for (name, text, offset, more, new) in
         [("a.log", "1\n2\n", 4, "3\n", "3"), ("a.csv", "n\n1\nx\n", 0, "3\n", r#"{"n":3}"#)]
     {

@@ -1,4 +1,4 @@
-//! What pipelines read by themselves.
+//! Tests of inputs, the sources that pipelines read by themselves.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -21,7 +21,7 @@ pub(crate) fn reading(directory: &Path) -> StageKinds {
     kinds
 }
 
-/// Waits until the first input is as it should be.
+/// Waits until the status of the first input satisfies the predicate.
 fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -> InputStatus {
     let mut patience = Patience::default();
     loop {
@@ -34,7 +34,7 @@ fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -
     }
 }
 
-/// Waits until the pipeline has so many events, and returns them.
+/// Waits until the pipeline has `count` events, and returns them.
 pub(crate) fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
     let mut patience = Patience::default();
     while (pipeline.stream().committed() as usize) < count {
@@ -110,7 +110,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
         let mut pipeline = create(&place, &text, &kinds);
         events(&pipeline, 10);
 
-        // It grows by half a line, and is rotated between two looks.
+        // The file grows by half a line, and is rotated between two scans.
         append(&log, &lines(10, 20));
         append(&log, "{\"n\":");
         events(&pipeline, 20);
@@ -119,7 +119,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
         append(&log, &lines(21, 30));
         events(&pipeline, 30);
 
-        // A crash: what is stored about the files is older than the events.
+        // Simulate a crash, after which the stored positions lag behind the published events.
         let stored = place.join("inputs/log.json");
         let old = fs::read(&stored).expect("stored");
         append(&log, &lines(30, 40));
@@ -128,7 +128,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
         std::thread::sleep(Duration::from_millis(300));
         fs::write(&stored, old).expect("written");
 
-        // Meanwhile the file is rotated twice, and packed.
+        // Meanwhile, the file is rotated twice and compressed.
         append(&log, &lines(40, 50));
         fs::rename(&log, logs.join("orders.log.2")).expect("renamed");
         assert!(Command::new("gzip").arg(logs.join("orders.log.2")).status().expect("gzip").success());
@@ -139,7 +139,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
         pipeline = Pipeline::open(&place, &kinds).expect("opened");
         events(&pipeline, 70);
 
-        // The file is copied and cut.
+        // The file is copied and truncated.
         fs::copy(&log, logs.join("orders.log.0")).expect("copied");
         File::options().write(true).open(&log).expect("opened").set_len(0).expect("cut");
         append(&log, &lines(70, 75));
@@ -189,7 +189,7 @@ fn file_with_a_mistake_waits_for_its_correction() {
         let input = wait(&pipeline, "the mistake is shown", |input| input.state == InputState::Waiting);
         let error = input.last_error.expect("one");
         assert!(error.contains("orders.ndjson: line 2, column 6: this isn't JSON"), "{error}");
-        // Editors write a new file.
+        // Editors save by writing a new file.
         fs::write(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").expect("written");
         fs::rename(files.join("new"), &path).expect("renamed");
         assert_eq!(events(&pipeline, 3), ["{\"a\":1}", "{\"a\":2}", "{\"a\":3}"]);

@@ -1,4 +1,4 @@
-//! The stages of pipelines: what they do with events, after failures and after restarts.
+//! Tests of how stages handle events, including after failures and restarts.
 
 mod custom;
 mod exec;
@@ -179,7 +179,7 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
             assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
         }
         let files = directory.join("files/save");
-        // A crash may have left half a line, and the position may be older than the file.
+        // A crash may have left a partial line, and the stored position may lag behind the file.
         let newest =
             fs::read_dir(&files).expect("there").map(|it| it.expect("there").path()).max().expect("a file");
         let text = fs::read_to_string(&newest).expect("readable");
@@ -266,7 +266,7 @@ fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
         let error = pipeline.status().stages[0].last_error.clone().expect("one");
         assert!(error.contains("redirects to") && error.contains("change its `url`"), "{error}");
         assert_eq!(other.rest(), []);
-        // The stage still waits, and that doesn't keep it from stopping.
+        // The stage is still waiting, but it can be stopped anyway.
         assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
     });
 }
@@ -415,7 +415,7 @@ fn stopped_stages_continue_when_they_start_again() {
         let pipeline =
             create(scratch.path(), "name: orders\nstages: {save: {file: {}}}", &StageKinds::default());
         for round in 0..200 {
-            // Without waiting, some stages are started again while they are still ending.
+            // With a zero timeout, some stages are restarted while they are still stopping.
             pipeline.stop(if round % 2 == 0 { Duration::ZERO } else { LONG });
             pipeline.start();
         }

@@ -1,4 +1,4 @@
-//! Events that go to NATS. These tests need a server: `ci/nats cargo test -p disruptor-server --test stages
+//! Tests of the `nats` stage. They need a NATS server: `ci/nats cargo test -p disruptor-server --test stages
 //! -- --ignored`.
 
 use std::fs;
@@ -107,13 +107,13 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
         runtime.block_on(async { jetstream::new(client).create_stream(stream).await }).expect("created");
         settle(&pipeline);
 
-        // The server is away for a while.
+        // The NATS server is down for a while.
         server.nats.kill();
         publish(&pipeline, (10..20).map(|n| n.to_string()));
         server.nats.resume();
         settle(&pipeline);
 
-        // A crash before the position was stored looks like this.
+        // Simulate a crash before the position was stored.
         assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
         drop(pipeline);
         fs::remove_dir_all(place.join("stream/consumers/notify")).expect("removed");
@@ -199,7 +199,8 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
         publish(&pipeline, ["1".repeat(300)]);
         settle(&pipeline);
         assert_eq!(pipeline.status().stages[0].failed, 1);
-        // The stream takes the first of this batch, and soon forgets its id.
+        // The JetStream stream accepts the first event of this batch, and the event's id soon leaves the
+        // duplicate window.
         pipeline.stop(LONG);
         publish(&pipeline, ["2".to_owned(), "3".to_owned()]);
         pipeline.start();

@@ -29,7 +29,7 @@ fn routed_events_arrive_once_also_after_a_crash() {
         assert_eq!(orders.stop(LONG), Vec::<String>::new());
         drop(orders);
 
-        // A crash before the position was stored looks like this.
+        // Simulate a crash before the position was stored.
         fs::remove_dir_all(scratch.path().join("orders/stream/consumers/spread")).expect("removed");
         let orders = Pipeline::open(&scratch.path().join("orders"), &kinds).expect("opened");
         settle(&orders);
@@ -62,7 +62,7 @@ fn events_for_a_missing_pipeline_wait_and_say_so() {
         let audit = create(&place("audit"), "{\"name\": \"audit\"}", &kinds);
         settle(&orders);
         assert_eq!(events(&audit), ["1"]);
-        // A new pipeline with this name gets what comes later.
+        // If the pipeline is recreated under the same name, it receives the later events.
         audit.delete().expect("deleted");
         drop(audit);
         let audit = create(&place("audit"), "{\"name\": \"audit\"}", &kinds);
@@ -83,7 +83,8 @@ fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
         };
         let (first, last) =
             (route("first", "middle"), create(&scratch.path().join("last"), "name: last", &kinds));
-        // Both events have the same time, as those of a batch do, and both get sequence 0 in the middle.
+        // Both events have the same timestamp, like events of one batch. Both also get sequence 0 in the
+        // intermediate pipeline.
         let time = std::time::SystemTime::now();
         for data in ["1", "2"] {
             let middle = route("middle", "last");
@@ -115,7 +116,8 @@ fn target_gets_a_batch_once_while_another_target_fails() {
         orders.start();
         crate::await_error(&orders, "single producer");
         assert_eq!(events(&a), ["1"]);
-        // The new pipeline knows no ids, like one that has taken in 100,000 events meanwhile.
+        // The new pipeline has no ids to deduplicate against. This simulates a pipeline that has accepted
+        // 100,000 other events in the meantime.
         a.delete().expect("deleted");
         drop(a);
         let a = create("a", "");

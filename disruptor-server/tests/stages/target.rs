@@ -1,4 +1,4 @@
-//! A web server on this machine that records what it gets, and answers as a test wants.
+//! A local web server that records the requests it receives, and sends the responses that a test specifies.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -9,12 +9,12 @@ use std::thread;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use testkit::LONG;
 
-/// A request that the target got.
+/// A request that the target received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) head: String,
     pub(crate) body: String,
-    /// The number of the connection that it came through.
+    /// The number of the connection on which the request arrived.
     pub(crate) connection: usize,
 }
 
@@ -25,8 +25,8 @@ impl Request {
     }
 }
 
-/// Returns the status line without its version, and further header lines. Without any text, the target
-/// closes the connection instead.
+/// Returns the status line without the HTTP version, followed by any header lines. If the string is empty,
+/// the target closes the connection instead of responding.
 type Answer = dyn FnMut(&Request) -> String + Send;
 
 pub(crate) struct Target {
@@ -35,7 +35,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Starts a target whose answers begin with what `answer` returns, such as `200 OK`.
+    /// Starts a target whose responses begin with the string that `answer` returns, such as `200 OK`.
     pub(crate) fn start(answer: impl FnMut(&Request) -> String + Send + 'static) -> Self {
         Self::start_with(None, answer)
     }
@@ -73,7 +73,7 @@ impl Target {
         self.requests.recv_timeout(LONG).expect("it comes")
     }
 
-    /// Returns the requests that are there and weren't taken.
+    /// Returns the received requests that the test hasn't consumed yet.
     pub(crate) fn rest(&self) -> Vec<Request> {
         self.requests.try_iter().collect()
     }

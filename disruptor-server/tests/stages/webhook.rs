@@ -68,7 +68,7 @@ fn retry_after_outlasts_the_backoff_and_does_not_delay_a_stop() {
             let waiting = notify(&scratch.path().join("waiting"), &asking, "");
             publish(&waiting, numbers(1));
             await_error(&waiting, status);
-            // Meanwhile a stage with the same backoff tries five times.
+            // In the meantime, another stage with the same backoff makes five attempts.
             let silent = Target::start(|_| "503 Unavailable".to_owned());
             let trying = notify(&scratch.path().join("trying"), &silent, "");
             publish(&trying, numbers(1));

@@ -1,4 +1,4 @@
-//! What a file contains, whatever its name, inode and compression are.
+//! The content of a file, independent of its name, inode and compression.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -9,7 +9,7 @@ use crc32c::crc32c;
 use disruptor_decode::decompress;
 use serde::{Deserialize, Serialize};
 
-/// How much of each end of a file its fingerprint covers.
+/// The number of bytes at each end of a file that its fingerprint covers.
 const SAMPLE_BYTES: u64 = 16 << 10;
 
 /// Identifies the first `length` bytes of a file's content.
@@ -21,15 +21,15 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Whether both files are long and begin alike, which is the only visible sign that one may be a prefix
-    /// of the other.
+    /// Whether both files are long and start with the same bytes. Fingerprints give no other indication that
+    /// one file may be a prefix of the other.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }
 }
 
-/// An open file, decompressed and without leading zeros. A writer without `O_APPEND` leaves those when its
-/// file is truncated.
+/// An open file, decompressed and without leading zeros. Leading zeros appear when a file is truncated while
+/// a writer has it open without `O_APPEND`.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) file: Arc<File>,
@@ -51,7 +51,7 @@ impl Content {
         Ok(Self { file, is_compressed, hole })
     }
 
-    /// Returns a reader from this offset on.
+    /// Returns a reader that starts at `offset`.
     pub(super) fn reader(&self, offset: u64) -> io::Result<Box<dyn Read + Send>> {
         let from = |offset| FileReader { file: Arc::clone(&self.file), offset };
         if !self.is_compressed {
@@ -65,14 +65,15 @@ impl Content {
         Ok(Box::new(reader))
     }
 
-    /// Returns up to this many bytes.
+    /// Returns up to `length` bytes.
     pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(length as usize);
         self.reader(offset)?.take(length).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    /// Returns the fingerprint of a file with this size on disk. An archive is read up to `max_bytes`.
+    /// Returns the fingerprint of a file whose size on disk is `size`. At most `max_bytes` of an archive are
+    /// read.
     pub(super) fn fingerprint(&self, size: u64, max_bytes: u64) -> io::Result<Fingerprint> {
         if !self.is_compressed {
             let length = size.saturating_sub(self.hole);

@@ -1,4 +1,4 @@
-//! A file as one scan has found it.
+//! The state of a file at the time of a scan.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -22,7 +22,8 @@ pub(super) fn time(time: SystemTime) -> Time {
     time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as Time)
 }
 
-/// Identifies a file on this machine. Inodes are reused, but not with the same birth time.
+/// Identifies a file on this machine. An inode can be reused, but the new file then has a different birth
+/// time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct FileId {
     pub(super) device: u64,
@@ -32,7 +33,7 @@ pub(super) struct FileId {
 }
 
 impl FileId {
-    /// Whether both are one file, as far as their birth times are known.
+    /// Whether both ids refer to the same file. Birth times are compared only if they are known.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         (self.device, self.inode) == (other.device, other.inode)
             && self.created.zip(other.created).is_none_or(|(one, other)| one == other)
@@ -63,11 +64,11 @@ impl Version {
 /// Why a file belongs to an input.
 #[derive(Clone, Debug)]
 pub(super) enum Role {
-    /// It matches the input's path.
+    /// The file matches the input's path.
     Named,
-    /// It has a rotated name. If it is unknown and older than `since`, it predates the input.
+    /// The file has a rotated name. If the file is unknown and older than `since`, it predates the input.
     Rotated { since: Time },
-    /// It has no name that the input knows any more, but is still open.
+    /// The file no longer has a name that the input recognizes, but it is still open.
     Held { file: Arc<File>, is_deleted: bool },
 }
 
@@ -112,7 +113,7 @@ impl Entry {
         matches!(self.role, Role::Held { .. })
     }
 
-    /// Takes the file's present version.
+    /// Updates the entry to the file's current version.
     pub(super) fn refresh(&mut self) {
         let metadata = fs::metadata(&self.path).ok().filter(|metadata| FileId::of(metadata) == self.id);
         if let Some(version) = metadata.as_ref().map(Version::of).filter(|version| *version != self.version) {
@@ -125,7 +126,7 @@ impl Entry {
         if let Role::Held { file, .. } = &self.role {
             return Content::new(Arc::clone(file));
         }
-        // A FIFO may have taken its place, and would block.
+        // The file may have been replaced by a FIFO, and opening a FIFO would block.
         let file =
             File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(&self.path)?;
         if FileId::of(&file.metadata()?) != self.id {

@@ -1,4 +1,4 @@
-//! The thread of a file input: scans, stores what it has found, and then reads.
+//! The thread of a file input. It scans for files, stores the results of the scan, and then reads the files.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
@@ -29,8 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often positions are stored while a long file is read.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this long without a write, a last line without a line break counts as complete, and the file is
-/// closed.
+/// If a file isn't written to for this long, it is closed, and an unterminated last line is treated as
+/// complete.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// The maximum number of files that stay open between two scans.
@@ -52,7 +52,7 @@ pub(super) struct Follower {
     /// The files that no scan of this run has found yet.
     unseen: Vec<u64>,
     stored: Instant,
-    /// Whether positions have advanced since then.
+    /// Whether any position has advanced since the positions were last stored.
     has_advanced: bool,
     tails: BTreeMap<u64, Tail>,
     blocked: BTreeMap<u64, Blocked>,
@@ -67,7 +67,7 @@ struct Blocked {
 }
 
 impl Follower {
-    /// Returns what runs on the input's thread.
+    /// Returns the function that runs on the input's thread.
     pub(super) fn build(input: FileInput, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
         let Context { name, directory, stream, is_replicated, sources } = *context;
         let positions = Positions::new(directory, name, is_replicated.then_some(stream));
@@ -122,7 +122,7 @@ impl Follower {
                 break;
             }
         }
-        // If this fails, the next run finds the positions in the stream.
+        // If storing fails, the next run recovers the positions from the stream.
         if self.has_advanced {
             let _ = self.store();
         }
@@ -159,7 +159,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Scans, and reads what is new. Returns false if the scan has to be repeated.
+    /// Scans for files, and reads any new data. Returns false if the scan has to be repeated.
     fn step(&mut self) -> Result<bool, Stop> {
         let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
         let rules = Rules {
@@ -172,7 +172,8 @@ impl Follower {
             return Ok(false);
         };
         if scan.matches.has_changed || self.is_first {
-            // A restart or the next leader must recognize every byte that may have been published.
+            // After a restart or a failover, the input must recognize every byte that may have been
+            // published.
             scan.known.sequence = scan.known.sequence.max(self.feed.next_sequence());
             self.positions.store(&scan.known)?;
             self.positions.wait_for_replicas(&self.feed.progress)?;
@@ -193,7 +194,7 @@ impl Follower {
         Ok(is_complete)
     }
 
-    /// Reports what was lost, and closes the files that were left.
+    /// Reports lost data, and closes the files that are no longer followed.
     fn note_changes(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
         let progress = Arc::clone(&self.feed.progress);
         scan.notes.iter().for_each(|note| progress.warn(note.clone()));
@@ -244,8 +245,8 @@ impl Follower {
         self.known.get(number).expect("the scan has found it")
     }
 
-    /// Reads what is new in a file. An error doesn't block other files. Returns false if the file has changed
-    /// meanwhile.
+    /// Reads the new data in a file. An error doesn't block other files. Returns false if the file has
+    /// changed in the meantime.
     fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
         let is_blocked = |it: &Blocked| Instant::now() < it.retry || it.version == Some(entry.version);
         if self.known(number).is_read() && !self.tails.contains_key(&number)
@@ -306,7 +307,7 @@ impl Follower {
         let mut reader =
             content.reader(tail.offset).map_err(io)?.take(fingerprint.length.saturating_sub(tail.offset));
         while tail.offset < fingerprint.length {
-            // After a truncation, these offsets hold other lines.
+            // If the file was truncated, these offsets now hold different lines.
             let chunk = read_chunk(&mut reader).map_err(io)?;
             let is_intact = content.is_compressed || content.starts_with(&fingerprint).map_err(io)?;
             let Some(chunk) = chunk.filter(|_| is_intact) else {
@@ -330,7 +331,7 @@ impl Follower {
         let is_idle = idle >= IDLE_TIME || idle >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
         let has_ended = content.is_compressed || self.is_local;
         if has_ended || !tail.reading.decoder.is_settled() {
-            // New rows don't close a quote that was left open.
+            // An unclosed quote stays open no matter how many rows are appended.
             let is_stuck = tail.ends_with_line && tail.unclosed().is_some_and(|(_, time)| time >= IDLE_TIME);
             match (has_ended, is_idle || is_stuck) {
                 (true, _) => tail.reading.decoder.finish(),
@@ -356,7 +357,7 @@ impl Follower {
         result.map_err(Failure::Content)
     }
 
-    /// Shows the files that can't be read. Under `disruptor run`, this ends the input.
+    /// Reports the files that can't be read. Under `disruptor run`, an unreadable file stops the input.
     fn report(&self, scan: &Scan) -> Result<(), Stop> {
         let (progress, single_file) = (&self.feed.progress, self.selector.single_file());
         let mut problems: Vec<_> = self.blocked.values().map(|it| (true, it.reason.clone())).collect();

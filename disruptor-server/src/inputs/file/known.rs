@@ -23,42 +23,44 @@ pub(super) struct Known {
     /// The file's number in the ids of its events.
     pub(super) number: u64,
     pub(super) name: String,
-    /// The name under which it was found first.
+    /// The name under which the file was first found.
     #[serde(default)]
     pub(super) origin: String,
     #[serde(flatten)]
     pub(super) id: FileId,
     #[serde(default)]
     pub(super) version: Version,
-    /// The length and SHA-256 of its first bytes.
+    /// The length and SHA-256 of the file's first bytes.
     head: (usize, String),
-    /// Covers every byte that may have been published: it is stored before they are read. Positions of the
-    /// first release have none.
+    /// The fingerprint is stored before the bytes are read, so it covers every byte that may have been
+    /// published. Positions stored by the first release have no fingerprint.
     #[serde(default)]
     pub(super) fingerprint: Option<Fingerprint>,
     /// Reading resumes at this byte, after this many lines.
     pub(super) offset: u64,
     pub(super) lines: u64,
-    /// Without an offset, the decoder must reread this many bytes. Their events aren't published again.
+    /// If there is no offset to resume from, the decoder must reread this many bytes. The events in these
+    /// bytes aren't published again.
     #[serde(default)]
     pub(super) replay: u64,
-    /// The number and the checksum of the events before the offset, or in the replay.
+    /// The count and checksum of the events before the offset, or in the replayed bytes.
     pub(super) events: u64,
     #[serde(default)]
     pub(super) checksum: Option<u32>,
     /// The number of events that are published.
     pub(super) published: u64,
-    /// The number and the checksum of the events that were published when reading paused.
+    /// The count and checksum of the events that had been published when reading paused.
     #[serde(default)]
     pub(super) published_checksum: Option<(u64, u32)>,
-    /// What its table has shown about itself, and what the table before it had when this one began.
+    /// The CSV schema inferred from this file, and the schema that the previous file had when this file was
+    /// started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) schema: Option<Schema>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) inherited: Option<Schema>,
-    /// The size on disk at which it was read to its end.
+    /// The file's size on disk when it was last read to the end.
     pub(super) size: u64,
-    /// Whether it isn't read, because it predates the input or is a copy.
+    /// Whether the file is skipped because it predates the input or is a copy.
     pub(super) is_left_out: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) copy_of: Option<u64>,
@@ -67,16 +69,16 @@ pub(super) struct Known {
     pub(super) is_invalid: bool,
     #[serde(default)]
     pub(super) is_gone: bool,
-    /// Whether another file has taken its name.
+    /// Whether another file has taken this file's name.
     #[serde(default)]
     pub(super) is_replaced: bool,
-    /// When it went missing, as long as it may still reappear.
+    /// When the file went missing. Set only while the file may still reappear.
     #[serde(skip)]
     pub(super) missing_since: Option<Instant>,
 }
 
 impl Known {
-    /// Returns the number of bytes that need no more reading.
+    /// Returns the number of bytes that don't have to be read again.
     pub(super) fn consumed(&self) -> u64 {
         self.offset.max(self.replay)
     }
@@ -90,7 +92,7 @@ impl Known {
         self.is_left_out || !self.is_invalid && self.consumed() >= self.length()
     }
 
-    /// Whether a file begins with everything that is known of this one.
+    /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
         let (length, sha256) = &self.head;
         if *length == 0 || entry.start()?.get(..*length).is_none_or(|head| digest(head) != *sha256) {
@@ -108,7 +110,8 @@ impl Known {
         let head = &start[..start.len().min(fingerprint.length as usize)];
         self.head = (head.len(), digest(head));
         if self.fingerprint.is_none() && entry.version.size == self.size && !self.is_invalid {
-            // The first release read it to its end. For an archive, the size is the only evidence of that.
+            // The first release read this file to the end. For an archive, the stored size is the only
+            // evidence that it was read completely.
             self.replay = fingerprint.length;
         }
         (self.fingerprint, self.version) = (Some(fingerprint), entry.version);
@@ -133,28 +136,29 @@ impl Known {
 /// All files that an input has seen, in the order of their numbers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct AllKnown {
-    /// Events of this input from this sequence on may be missing in `published`.
+    /// `published` may not count the events that this input published at or after this sequence.
     pub(super) sequence: Sequence,
     next: u64,
     pub(super) files: Vec<Known>,
-    /// When the input began.
+    /// When the input first started.
     #[serde(default)]
     pub(super) since: Time,
     #[serde(default)]
     pub(super) archives: Vec<Archive>,
-    /// Directories that aren't searched, because another program's files have the same names.
+    /// Directories that aren't searched, because they hold another program's files with the same names as
+    /// ours.
     #[serde(default)]
     pub(super) foreign: BTreeSet<PathBuf>,
 }
 
 impl AllKnown {
-    /// Numbers begin at the time in microseconds. An earlier input of the same name has used lower ones, and
-    /// the stream would drop events with its ids as duplicates.
+    /// File numbers start at the current time in microseconds, so they are higher than any used by an earlier
+    /// input of the same name. If a number were reused, the stream would drop the new events as duplicates.
     pub(super) fn new() -> Self {
         Self { next: time(SystemTime::now()) / 1_000, ..Self::default() }
     }
 
-    /// Completes the positions of the first release. Call it before `published` changes.
+    /// Fills in the fields that the first release didn't store. Call this before `published` changes.
     pub(super) fn migrate(&mut self) {
         for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
             known.origin.clone_from(&known.name);
@@ -174,8 +178,8 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Gives an unread file the schema of the last one with its name, because a program whose log was rotated
-    /// may not write the header again. Returns whether there is one.
+    /// Gives an unread file the schema of the previous file with the same name. A program may not write the
+    /// header again after its log is rotated. Returns whether a schema was found.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
         let is_unread = |it: &&mut Known| it.published == 0 && it.consumed() == 0 && it.inherited.is_none();
         let Some(name) = self.get(number).filter(is_unread).map(|it| without_suffix(&it.origin).to_owned())
@@ -205,7 +209,7 @@ impl AllKnown {
         self.files.len() - 1
     }
 
-    /// Forgets the oldest files that are gone.
+    /// Forgets the oldest of the files that no longer exist.
     pub(super) fn forget(&mut self) {
         let gone = self.files.iter().filter(|known| known.is_gone).count();
         let mut surplus = gone.saturating_sub(MAX_GONE_FILES);

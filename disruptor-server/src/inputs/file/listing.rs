@@ -36,7 +36,7 @@ pub(super) struct Archive {
 pub(super) struct Unreadable {
     pub(super) path: PathBuf,
     pub(super) reason: String,
-    /// False for directories, FIFOs and the like, which a pattern may match by accident.
+    /// False for directories, FIFOs and other special files, which a pattern may match by accident.
     pub(super) is_file: bool,
 }
 
@@ -72,12 +72,13 @@ impl Selector {
         self.pattern.as_ref().map_or(name == self.name, |pattern| pattern.matches(name))
     }
 
-    /// Returns the rotation scheme, if any, that derives this name from one that matches the path.
+    /// Returns the rotation scheme, if any, that would turn a name matching the input's path into `name`.
     pub(super) fn naming(&self, name: &str) -> Option<Naming> {
         naming(name, &|original| self.matches(original))
     }
 
-    /// The same for a name that the input's own files have or had. Others may share an archive.
+    /// Like `naming`, but considers only current and former names of the input's own files. Other programs
+    /// may use the same archive directory.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
         let is_own = |name: &str| {
             self.pattern.is_none() || origins.contains(name) || self.directory.join(name).exists()
@@ -85,7 +86,8 @@ impl Selector {
         naming(name, &|original| self.matches(original) && is_own(original))
     }
 
-    /// Opens the file with this inode beside the named ones, whatever its name is.
+    /// Opens files by inode, whatever their names are, in the directory of the files that match the input's
+    /// path.
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
         let mut listing = Listing::default();
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -93,7 +95,7 @@ impl Selector {
             files.filter(|it| ids.iter().any(|id| id.inode == it.ino())).map(|it| it.file_name()).collect();
         if !names.is_empty() {
             let role = |name: &str| names.iter().any(|it| it == name).then_some(Role::Rotated { since: 0 });
-            // If it can't be listed, it is reported as gone.
+            // If the directory can't be listed, the file is reported as gone.
             let _ = self.add(&self.directory, role, &mut listing);
         }
         let hold = |entry: Entry| {
@@ -107,12 +109,13 @@ impl Selector {
             .collect()
     }
 
-    /// Whether a directory is that of the named files, or directly below it.
+    /// Whether `directory` is the directory of the input's path, or a direct subdirectory of it.
     pub(super) fn is_near(&self, directory: &Path) -> bool {
         directory.ancestors().take(2).any(|it| it == self.directory)
     }
 
-    /// Lists the named files, and the rotated ones beside them and in these archives.
+    /// Lists the files that match the input's path, and the rotated files in the same directory and in
+    /// `archives`.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
         let rotated = |directory: &Path, name: &str| {
@@ -142,7 +145,7 @@ impl Selector {
                 _ => {}
             }
         }
-        // Links give a file several names; only one of them counts.
+        // Links can give a file several names. Keep only one name per file.
         let key = |entry: &Entry| (!matches!(entry.role, Role::Named), entry.path.clone());
         listing.entries.sort_by_cached_key(key);
         let mut ids = HashSet::new();
@@ -150,9 +153,10 @@ impl Selector {
         Ok(listing)
     }
 
-    /// Lists rotated files that [`list`](Self::list) doesn't: beside the named ones, in the directories that
-    /// the operator allows, and one level below both. Each is returned with its archive, and with whether its
-    /// name and location alone show that it belongs to the input.
+    /// Lists rotated files that [`list`](Self::list) doesn't find. It searches the input's directory, the
+    /// directories that the operator allows, and their direct subdirectories. Each file is returned with its
+    /// archive and a flag. The flag is true if the name and location alone prove that the file belongs to the
+    /// input.
     pub(super) fn search(
         &self,
         known: &[Archive],
@@ -173,7 +177,7 @@ impl Selector {
             if !is_new || foreign.contains(&directory) {
                 continue;
             }
-            // It stays foreign when its own live file is missing for a moment.
+            // The directory stays marked as foreign even if its live file is briefly missing.
             if self.is_foreign(&directory) {
                 foreign.insert(directory);
                 continue;
@@ -203,7 +207,8 @@ impl Selector {
         found
     }
 
-    /// Whether a directory belongs to another program, because it or its parent has a live file like ours.
+    /// Whether a directory belongs to another program. It does if the directory or its parent contains a live
+    /// file named like ours.
     fn is_foreign(&self, directory: &Path) -> bool {
         let has_live_file = |directory: &Path| {
             let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();
@@ -244,7 +249,7 @@ impl Selector {
     }
 }
 
-/// Returns how rotation would have made this name of an original one.
+/// Returns the rotation scheme that would produce `name` from an original file name.
 pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
     if Some(without_suffix(name)).is_some_and(|base| base != name && is_original(base)) {
         return Some(Naming::Suffix);

@@ -1,8 +1,8 @@
 //! Matches the files of a scan to known content.
 //!
-//! A file matches known content if it begins with all the bytes known of that content. Each known content is
-//! matched to at most one file, so files that begin alike can't hide each other. Of the remaining files, one
-//! that is a prefix of another is a copy, and the others are new.
+//! A file matches known content if it starts with all the known bytes of that content. Each known content is
+//! matched to at most one file, so files with the same beginning can't be mistaken for each other. An
+//! unmatched file is a copy if it is a prefix of another file. Otherwise it is new.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -20,10 +20,11 @@ use super::tail::{checksum_of, options};
 /// How long a missing file may take to reappear, while it is being compressed or rewritten in place.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// How much of an archive that predates the input is decompressed, to recognize it later.
+/// How many bytes are decompressed from an archive that predates the input, so that the archive can be
+/// recognized later.
 const MAX_LEFT_OUT_BYTES: u64 = 1 << 20;
 
-/// The size up to which a file that may have been edited is read again to find out.
+/// The maximum size of a file that is reread to check whether it was edited.
 const MAX_VERIFIED_BYTES: u64 = 256 << 20;
 
 /// What matching needs to know about the input.
@@ -39,7 +40,7 @@ pub(super) struct Rules<'a> {
 /// The result for one scan.
 #[derive(Debug, Default)]
 pub(super) struct Matches {
-    /// The number of the known content in each entry.
+    /// For each entry, the number that identifies its known content.
     pub(super) numbers: Vec<Option<u64>>,
     /// The entries that can't be read.
     pub(super) errors: Vec<(usize, io::Error)>,
@@ -50,11 +51,11 @@ pub(super) struct Matches {
     pub(super) evidence: Vec<(usize, Fingerprint)>,
     /// What is skipped or lost.
     pub(super) skipped: Vec<String>,
-    /// Whether anything must be stored before it is read.
+    /// Whether the known state has changed, and must be stored before any file is read.
     pub(super) has_changed: bool,
 }
 
-/// Updates `all` to a scan. Fails if a file was renamed since then.
+/// Updates `all` with the results of a scan. Fails if a file was renamed after the scan.
 pub(super) fn match_files(
     all: &mut AllKnown,
     entries: &mut [Entry],
@@ -79,7 +80,7 @@ struct Matcher<'a> {
     all: &'a mut AllKnown,
     entries: &'a mut [Entry],
     rules: &'a Rules<'a>,
-    /// Indices into `all.files` for each entry, and the other way around.
+    /// Maps each entry to its index in `all.files`. The next field is the reverse mapping.
     known_of: Vec<Option<usize>>,
     entry_of: Vec<Option<usize>>,
     /// Entries whose decision is postponed to a later scan.
@@ -112,7 +113,7 @@ impl Matcher<'_> {
         (self.entry_of[known], self.known_of[index]) = (Some(index), Some(known));
     }
 
-    /// Assigns known content to a file, and extends it by the rest of the file.
+    /// Assigns known content to a file, and extends the known content to cover the rest of the file.
     fn assign(&mut self, known: usize, index: usize) -> io::Result<()> {
         let (file, entry) = (&mut self.all.files[known], &self.entries[index]);
         let fingerprint = match file.is_left_out && file.copy_of.is_none() {
@@ -122,7 +123,8 @@ impl Matcher<'_> {
         self.result
             .evidence
             .extend(file.fingerprint.filter(|it| it.length <= fingerprint.length).map(|it| (index, it)));
-        // The fingerprint doesn't cover the middle of a file, so an edit there shows only in the events.
+        // The fingerprint doesn't cover the middle of a file, so an edit in the middle can be detected only
+        // by comparing the events.
         let may_be_edited = file.name == entry.name
             && file.version.modified != entry.version.modified
             && (!file.id.is_same(&entry.id) || file.length() == fingerprint.length);
@@ -154,7 +156,7 @@ impl Matcher<'_> {
         self.assign(known, index)
     }
 
-    /// Whether a program writes to this name, so that the file is never a copy.
+    /// Whether a program writes to a file of this name. Such a file is never treated as a copy.
     fn is_live(&self, entry: &Entry) -> bool {
         let selector = self.rules.selector;
         let was_live = || self.all.files.iter().any(|it| it.origin == entry.name && it.copy_of.is_none());
@@ -163,7 +165,7 @@ impl Matcher<'_> {
     }
 
     fn match_by_inode(&mut self) -> io::Result<()> {
-        // Of several with the same inode, the last one to be present wins.
+        // If several known files have the same inode, prefer the file that was present most recently.
         let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
         files.sort_by_key(|(_, known)| known.missing_since.is_none());
         let inodes: HashMap<_, _> =
@@ -188,7 +190,7 @@ impl Matcher<'_> {
                     let result = known
                         .is_continued_by(entry)
                         .and_then(|is_it| if is_it { matcher.assign(at, index) } else { Ok(()) });
-                    // A file that can't be read for now isn't missing.
+                    // A temporarily unreadable file doesn't count as missing.
                     return result.inspect_err(|_| matcher.entry_of[at] = Some(index));
                 }
                 Ok(())
@@ -197,7 +199,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Returns the other files that have content: originals before their possible copies.
+    /// Returns the unmatched files that aren't empty. Originals are ordered before their possible copies.
     fn unmatched(&mut self) -> io::Result<Vec<usize>> {
         let mut unmatched = Vec::new();
         for index in 0..self.entries.len() {
@@ -205,8 +207,9 @@ impl Matcher<'_> {
                 continue;
             }
             self.attempt(index, |matcher, index| {
-                // A copy that is being finished may lack the last lines of its original. If it is measured
-                // after the original, it is either complete or will get all of them.
+                // A copy that is still being written may lack the last lines of its original. Measure the
+                // copy after the original: it is then either complete, or will still receive all of those
+                // lines.
                 matcher.entries[index].refresh();
                 let entry = &matcher.entries[index];
                 if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
@@ -224,9 +227,9 @@ impl Matcher<'_> {
         Ok(unmatched.into_iter().map(|(_, index)| index).collect())
     }
 
-    /// Whether a file has the name and the published events of known content, though not its bytes.
+    /// Whether a file has the same name and the same published events as known content, but different bytes.
     fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        // Whoever corrects an archive may decompress it first.
+        // A user may decompress an archive to fix it, so match the name without the compression suffix.
         let has_name = without_compression(&known.name) == without_compression(&entry.name)
             || known.origin == entry.name;
         if known.is_left_out || known.is_replaced || !has_name {
@@ -260,7 +263,8 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// If known content has lost its file, continues it in the longest copy that an earlier scan found.
+    /// If the file of some known content has disappeared, continues reading from the longest copy that an
+    /// earlier scan found.
     fn hand_over_to_copies(&mut self, unmatched: &[usize]) -> io::Result<()> {
         for at in 0..self.entry_of.len() {
             let known = &self.all.files[at];
@@ -271,7 +275,7 @@ impl Matcher<'_> {
                 self.all.files.iter().zip(&self.entry_of).filter(|(it, _)| it.copy_of == Some(known.number));
             let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, (*index)?)));
             let Some((length, number, index)) = copies.max() else { continue };
-            // A newer file may have more of it.
+            // A newer file may contain more of the content.
             let has_more = |it: &usize| {
                 let entry = &self.entries[*it];
                 known.is_continued_by(entry).unwrap_or(false)
@@ -294,7 +298,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Returns the known content that no file has yet, the longest first.
+    /// Returns the known contents that aren't matched to a file yet, longest first.
     fn missing(&self) -> Vec<usize> {
         let is_missing =
             |at: &usize| self.entry_of[*at].is_none() && !self.dropped.contains(&self.all.files[*at].number);
@@ -310,7 +314,8 @@ impl Matcher<'_> {
         let (fingerprint, is_live, mut missing) =
             (entry.fingerprint()?, self.is_live(&entry), self.missing());
         if is_live {
-            // It can only be a new version of the file that had its name, unless that was rotated.
+            // This file can only be a new version of the previous file with the same name, and only if the
+            // previous file wasn't rotated.
             missing.retain(|at| {
                 let known = &self.all.files[*at];
                 let has_it = |it: &usize| {
@@ -324,11 +329,11 @@ impl Matcher<'_> {
                     && !unmatched.iter().any(has_it)
             });
         }
-        // A file that arrives after another has gone, and under a name of its own, is new.
+        // A file is new if it has a different name and appeared after the known file was gone.
         missing.retain(|at| !self.all.files[*at].is_gone || is_related(&entry, &self.all.files[*at]));
         let continued = find(&missing, |at| {
             let known = &self.all.files[at];
-            // Content that is left out must not hide what is appended to it.
+            // Even if known content is skipped, data appended to it must still be read.
             let may_grow =
                 !known.is_left_out || known.copy_of.is_none() && known.length() >= MAX_LEFT_OUT_BYTES;
             let is_unmeasured = known.fingerprint.is_none() && known.length() == entry.start()?.len() as u64;
@@ -381,7 +386,7 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
-    /// Gives known content to another file, and says so unless the name shows why.
+    /// Reassigns known content to another file. Reports the reassignment unless the file name explains it.
     fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
         let (known, entry) = (&self.all.files[at], &self.entries[index]);
         if known.published > 0 && !is_related(entry, known) {
@@ -393,7 +398,8 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
-    /// Returns the known content that an entry has. A deleted file isn't matched, but can be an original.
+    /// Returns the known content of an entry. A deleted file is never matched, but it can be the original of
+    /// a copy.
     fn content_of(&self, index: usize) -> Option<&Known> {
         let entry = &self.entries[index];
         match self.known_of[index] {
@@ -406,7 +412,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the entry of which this one is a copy.
+    /// Returns the entry that the entry at `index` is a copy of.
     fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
         let entry = &self.entries[index];
         let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
@@ -444,7 +450,7 @@ impl Matcher<'_> {
         (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
         self.link(at, index);
         match self.assign(at, index) {
-            // Its content isn't needed, and its inode is enough to recognize it.
+            // The file's content isn't needed, because the inode is enough to recognize the file.
             Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -469,7 +475,7 @@ impl Matcher<'_> {
     }
 }
 
-/// Whether a file has the name of known content, or one that rotation would give it.
+/// Whether a file has the same name as known content, or a rotated version of that name.
 fn is_related(entry: &Entry, known: &Known) -> bool {
     let is_original =
         |name: &str| [&known.name, &known.origin].into_iter().any(|it| without_suffix(it) == name);

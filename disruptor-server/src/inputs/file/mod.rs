@@ -1,8 +1,9 @@
 //! Reads files, and follows them as they grow and are rotated.
 //!
-//! Two rules make each line appear once. The id of an event names its file and its index there, so a stored
-//! position may lag: after a restart, the input finds the rest in the stream. And a file's fingerprint is
-//! stored before its bytes are read, so a restart recognizes the file under any name.
+//! Two rules ensure that each line is published exactly once. First, an event's id contains its file and its
+//! index in that file. The stored position may therefore lag, because after a restart the input finds the
+//! newer events in the stream. Second, a file's fingerprint is stored before its bytes are read, so after a
+//! restart the input recognizes the file under any name.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -59,7 +60,7 @@ impl Kind for FileInput {
     }
 }
 
-/// Returns why this can't be a file or a pattern for files.
+/// Returns an error if `path` is neither a valid file path nor a valid pattern.
 fn check_path(path: &Path) -> Result<(), &'static str> {
     let name = path.file_name().and_then(|name| name.to_str()).ok_or("it names no file")?;
     Pattern::new(name).map_err(|error| error.msg)?;

@@ -1,4 +1,4 @@
-//! Stores how far the files of an input are read.
+//! Stores the read position of each file of an input.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,10 +14,11 @@ use crate::inputs::feed::{Progress, Stop};
 /// How often an input that waits for the replicas checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where the positions of an input are: in a file, or in a note of a replicated stream, so that the next
-/// leader has them.
+/// Where an input's positions are stored. A local pipeline uses a file. A replicated pipeline uses a note of
+/// its stream, so that the next leader has the positions.
 pub(super) struct Positions {
-    /// A replicated pipeline has this file from when it was local, or from an earlier version.
+    /// A replicated pipeline may still have this file, if it used to be local or was run by an earlier
+    /// version.
     file: PathBuf,
     note: Option<(Stream, String)>,
 }
@@ -54,7 +55,7 @@ impl Positions {
         }
     }
 
-    /// Stores everything so that a crash leaves the old or the new state.
+    /// Stores the state atomically, so a crash leaves either the old or the new state.
     pub(super) fn store(&self, known: &AllKnown) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         let stored = match &self.note {
@@ -83,7 +84,7 @@ impl Positions {
 
     fn write(&self, text: &[u8]) -> io::Result<()> {
         let directory = self.file.parent().expect("the file is in a directory");
-        // Don't create its parents: the pipeline may have been deleted.
+        // Don't create the parent directories, because the pipeline may have been deleted.
         match fs::create_dir(directory) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}

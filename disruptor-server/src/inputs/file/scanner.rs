@@ -1,4 +1,4 @@
-//! Keeps what is known about an input's files in step with the file system.
+//! Keeps the known state of an input's files in sync with the file system.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,12 +13,13 @@ use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 /// How often to search for archives while no file is missing.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a scan is repeated because files came or went. In a busy directory, they always do.
+/// The maximum number of times a scan is repeated because files appeared or disappeared. In a busy directory,
+/// files change during every scan.
 const MAX_RETRIES: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
-    /// What the last scan has read of each file, and since when the file has this version.
+    /// For each file: its version, when that version was first seen, and the data that the last scan read.
     caches: HashMap<FileId, (Version, Instant, Arc<Cache>)>,
     searched: Option<Instant>,
     retries: u32,
@@ -31,7 +32,7 @@ pub(super) struct Scan {
     pub(super) entries: Vec<Entry>,
     pub(super) unreadable: Vec<Unreadable>,
     pub(super) matches: Matches,
-    /// What the operator should know.
+    /// Messages for the operator.
     pub(super) notes: Vec<String>,
 }
 
@@ -56,7 +57,7 @@ impl Scanner {
             };
             scan = Scan { notes, ..again };
         }
-        // What has a name that no rotation gives is read once more, to its end.
+        // If a file was renamed to something that isn't a rotated name, it is read to the end one last time.
         let is_missing = |it: &&Known| it.missing_since.is_some() && !it.is_left_out && !it.is_invalid;
         let is_new = |it: &&Known| {
             before
@@ -142,12 +143,13 @@ impl Scanner {
     fn find_archives(&mut self, before: &mut AllKnown, scan: &Scan, selector: &Selector) -> bool {
         let listed = scan.entries.iter().zip(&scan.matches.numbers).filter(|(entry, _)| !entry.is_held());
         let listed: HashMap<_, _> = listed.filter_map(|(entry, number)| Some(((*number)?, entry))).collect();
-        // A new file under the old name may only look like the one that was rotated away.
+        // A new file under the old name may resemble the rotated file without being the same file.
         let has_left = |it: &&Known| {
             listed.get(&it.number).is_none_or(|entry| entry.name == it.name && !entry.id.is_same(&it.id))
         };
         let missing = before.files.iter().filter(|it| !it.is_gone && !it.is_left_out).filter(has_left);
-        // With the directory in which each was found. The search begins with the most likely ones.
+        // Pair each missing file with the directory in which it is found. The search starts with the most
+        // likely candidates.
         let mut missing: Vec<(_, Option<PathBuf>)> = missing.map(|known| (known, None)).collect();
         if missing.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
             return false;
@@ -161,7 +163,8 @@ impl Scanner {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for (known, found) in &mut missing {
-                // Another program's file may begin alike, but wasn't created after ours was last written.
+                // Another program's file may start with the same bytes, but it wasn't created after the last
+                // write to our file.
                 let created = entry.id.created.unwrap_or(entry.version.modified);
                 let is_later = created >= known.version.modified
                     && created > before.since
@@ -193,7 +196,8 @@ impl Scan {
     pub(super) fn in_order(&self) -> Vec<(u64, &Entry)> {
         let files = self.matches.numbers.iter().zip(&self.entries);
         let mut files: Vec<_> = files.filter_map(|(number, entry)| Some(((*number)?, entry))).collect();
-        // Within a tick of the clock, `app.log.2` is older than `app.log.1`, and `day-1` than `day-2`.
+        // If the timestamps are equal, `app.log.2` is older than `app.log.1`, and `day-1` is older than
+        // `day-2`.
         files.sort_by(|(_, one), (_, other)| {
             let key = |entry: &Entry| (matches!(entry.role, Role::Named), entry.version.modified);
             let names = (one.name.len(), &one.name).cmp(&(other.name.len(), &other.name));

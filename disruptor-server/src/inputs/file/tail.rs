@@ -24,12 +24,12 @@ pub(super) struct Tail {
     path: PathBuf,
     /// Stays open, so that lines can be read after the file was moved away or deleted.
     pub(super) file: Option<Arc<File>>,
-    /// The number of bytes that the decoder has.
+    /// The number of bytes that were fed to the decoder.
     pub(super) offset: u64,
     pub(super) changed: Instant,
     /// Whether the last byte was a line feed.
     pub(super) ends_with_line: bool,
-    /// The line on which an incomplete row or value begins, and since when it is incomplete.
+    /// The line on which an incomplete row or value begins, and when it was first seen to be incomplete.
     unclosed: Option<(u64, Instant)>,
 }
 
@@ -67,7 +67,7 @@ impl Tail {
         })
     }
 
-    /// Returns the open file as a part of a scan.
+    /// Returns the open file as a scan entry.
     pub(super) fn held(&self) -> Option<Entry> {
         let (file, metadata) = (Arc::clone(self.file.as_ref()?), self.file.as_ref()?.metadata().ok()?);
         Some(Entry::new(self.path.clone(), Role::Held { file, is_deleted: metadata.nlink() == 0 }, &metadata))
@@ -109,14 +109,14 @@ impl Tail {
     }
 }
 
-/// Returns how to decode a file. Rotation may have changed the extension that it had at first.
+/// Returns the decoder options for a file. Rotation may have changed the file's original extension.
 pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     let mut options = reading::options(input.form, &input.csv, &known.origin);
     known.inherited.iter().for_each(|schema| options.csv.set_predecessor(schema.clone()));
     options
 }
 
-/// Returns the checksum of the first events of a file, if it has so many.
+/// Returns the checksum of the first events of a file, or `None` if the file has too few events.
 pub(super) fn checksum_of(entry: &Entry, options: Options, mut count: u64) -> io::Result<Option<u32>> {
     let (mut reader, mut decoder, mut sum) = (entry.open()?.reader(0)?, Decoder::new(options), 0);
     let mut has_ended = false;

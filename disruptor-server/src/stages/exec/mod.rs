@@ -1,4 +1,4 @@
-//! Pipes events to a program, which responds to each with one line.
+//! Pipes events to a program, which responds with one line per event.
 
 mod process;
 mod reader;
@@ -19,7 +19,7 @@ use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use process::{Program, Trouble};
 
-/// How long a new program may take to read its input before it gets events anyway.
+/// How long to wait for a new program to start reading its input. After this time, events are sent anyway.
 const USUAL_START: Duration = Duration::from_secs(1);
 
 struct Exec {
@@ -121,9 +121,9 @@ impl Exec {
     }
 }
 
-/// Returns the program's negative verdict on an event, if any. If the response `may_be_data`, it is a verdict
-/// only if its sole key is `reject` or `error`, with a string value. Otherwise any value set under these keys
-/// is a verdict, so that a gate fails closed.
+/// Returns the rejection or error in the program's response, if any. If `may_be_data` is true, a response
+/// counts as a verdict only if its sole key is `reject` or `error` and the value is a string. Otherwise any
+/// value set under these keys is a verdict, so that a stage used as a gate fails closed.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
@@ -174,14 +174,15 @@ impl Handler for Exec {
         if self.events.is_empty() {
             return Ok(());
         }
-        // Otherwise the program would get the same events until the target exists.
+        // Check the target first. Otherwise the program would receive the same events repeatedly until the
+        // target exists.
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
         let mut published = Vec::new();
         let lines = self.lines[..].split(|byte| *byte == b'\n');
         for ((sequence, answer), line) in self.events.iter().zip(answers).zip(lines) {
             let answer = answer.trim_ascii();
-            // A program such as `tee` repeats the event.
+            // A program such as `tee` echoes the event.
             let refusal = refusal(answer, self.stage.to.is_some() || answer == line.trim_ascii());
             let is_published = refusal.is_none() && !answer.is_empty() && answer != b"null";
             published.push(is_published.then(|| (answer.to_vec(), is_value(answer))));
@@ -198,7 +199,7 @@ impl Handler for Exec {
         std::mem::take(&mut self.refused)
     }
 
-    /// Finds a surplus line after the last event, which no later batch would.
+    /// Detects an extra output line after the last event, because there may be no later batch to detect it.
     fn sync(&mut self) -> Result<(), Failure> {
         self.program
             .as_mut()

@@ -1,12 +1,12 @@
-//! A child process that reads lines and responds to each with one line.
+//! A child process that reads lines and writes one response line for each input line.
 //!
 //! One thread interleaves writing and reading at the program's pace, so that neither side blocks the other
-//! and nothing piles up.
+//! and no backlog builds up.
 //!
-//! Responses are matched to lines only by their order, so one stray line would shift all later responses.
-//! Responses therefore count only once the program waits for input again, and has written no more lines than
-//! it received. Where [`Reader`] can't see that, a surplus line is still noticed, but possibly after the
-//! responses were used.
+//! Responses are matched to input lines only by their order, so one stray line would shift all later
+//! responses. Responses are therefore accepted only when the program is waiting for input again and has
+//! written no more lines than it received. If [`Reader`] can't detect that the program is waiting, an extra
+//! line is still noticed, but possibly after the responses were used.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -32,27 +32,28 @@ const MAX_STDERR_BYTES: usize = 4 << 10;
 /// How long a program may take to exit after its input is closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a line that isn't JSON is suspected of being a log line, where [`Reader`] can't tell.
+/// How long a non-JSON line is treated as a possible log line, if [`Reader`] can't detect whether the program
+/// is waiting for input.
 const SUSPICION: Duration = Duration::from_secs(1);
 
 /// How long to search for a [`Reader`] after the first responses, if the program was slow to start.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The environment variables that programs inherit. Others could hold secrets of the server.
+/// The environment variables that programs inherit. Other variables could contain the server's secrets.
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
 
 /// Why a program didn't respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// It couldn't start, or hasn't read the events, so they aren't at fault.
+    /// The program couldn't start or hasn't read the events, so the events didn't cause the failure.
     Broken(String),
-    /// It has got the events, and they may be at fault.
+    /// The program has received the events, so they may have caused the failure.
     Failed(String),
-    /// It has written too many lines, which may be a banner from a slow start.
+    /// The program has written too many lines. The extra lines may be a banner printed after a slow start.
     Early(String),
 }
 
-/// A running program. It is stopped when this is dropped.
+/// A running program. Dropping this value stops the program.
 #[derive(Debug)]
 pub(super) struct Program {
     name: String,
@@ -63,13 +64,13 @@ pub(super) struct Program {
     errors: ChildStderr,
     /// The program's responses that haven't been consumed.
     answers: Vec<u8>,
-    /// The last bytes of its stderr.
+    /// The last bytes of the program's stderr.
     said: Vec<u8>,
-    /// The total number of bytes written to it, and that total before the current batch.
+    /// The total number of bytes written to the program: now, and before the current batch.
     written: (u64, u64),
     /// The thread that reads the input, if one was seen.
     reader: Option<Reader>,
-    /// Whether the program may still have been starting when it got the present lines.
+    /// Whether the program may still have been starting when it received the current lines.
     may_be_starting: bool,
     /// Whether a line that isn't JSON has proved to be a response.
     answers_text: bool,
@@ -99,7 +100,8 @@ impl Program {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Ctrl-C in the server's terminal is for the server, which then ends the program.
+            // Use a separate process group, so that Ctrl-C in the terminal reaches only the server. The
+            // server then stops the program.
             .process_group(0)
             .spawn()
             .map_err(broken)?;
@@ -129,8 +131,8 @@ impl Program {
         })
     }
 
-    /// Waits until the program reads its input, for at most `limit`, and skips the lines that it has written
-    /// until then. `is_final` says that a longer start isn't expected.
+    /// Waits up to `limit` for the program to read its input, and discards any lines that the program wrote
+    /// before that. `is_final` means that the program isn't expected to take longer to start.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -154,7 +156,8 @@ impl Program {
         if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(true)) }
     }
 
-    /// Reports too many lines. `may_be_old` says that one of them may answer an earlier event.
+    /// Reports that the program wrote too many lines. `may_be_old` means that one of the lines may be the
+    /// response to an earlier event.
     fn surplus(&self, may_be_old: bool) -> Trouble {
         let (name, output) = (&self.name, quote(&self.answers));
         let reason = format!(
@@ -163,7 +166,8 @@ impl Program {
         );
         if may_be_old {
             let reason = format!("{reason}. Earlier responses may have been matched to the wrong events");
-            // No dead letter records this, and the stage's next error replaces it in the status.
+            // Log the error, because no dead letter records it and the stage's next error will replace it in
+            // the status.
             log(format_args!("{reason}"));
             Trouble::Broken(reason)
         } else if self.may_be_starting {
@@ -178,18 +182,18 @@ impl Program {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
-    /// Waits until the program waits for input, writes something or ends. If it does none of these before the
-    /// deadline, it has no [`Reader`] that can be relied on.
+    /// Waits until the program blocks on its input, writes output or exits. If none of these happens before
+    /// the deadline, the program has no reliable [`Reader`].
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
-            // In this order: a thread that is blocked after the pipe was empty has handled all input, and
-            // what it wrote before that can be read.
+            // The order of these checks matters. If the pipe is empty and the thread is blocked afterwards,
+            // the thread has handled all input, and all of its output is ready to be read.
             let is_idle = self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading);
             if self.read()? != Arrival::Nothing || is_idle {
                 break;
             }
             if self.reader.is_some() && round < 100 {
-                // It usually takes microseconds.
+                // The wait usually lasts only microseconds.
                 thread::yield_now();
                 continue;
             }
@@ -209,7 +213,8 @@ impl Program {
         Ok(())
     }
 
-    /// Writes lines, and returns one response for each. The program may take `timeout` for each response.
+    /// Writes lines to the program, and returns one response per line. `timeout` applies to each response
+    /// separately.
     pub(super) fn ask(
         &mut self,
         lines: &[u8],
@@ -288,7 +293,8 @@ impl Program {
                 Ok(written)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => Ok(0),
-            // Its responses may still be in the pipe. If not, `read` finds the end of its output.
+            // The program's responses may still be in the pipe. If they aren't, `read` detects the end of the
+            // output.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
             Err(error) => Err(self.failed(&error.to_string())),
         }
@@ -298,7 +304,7 @@ impl Program {
     fn read(&mut self) -> Result<Arrival, Trouble> {
         let mut part = [0; 64 << 10];
         if let Ok(read @ 1..) = self.errors.read(&mut part) {
-            // Copy it to the server's log too. There is nowhere to report a failure to do so.
+            // Also copy the output to the server's log. If that fails, there is nowhere to report the error.
             let _ = io::stderr().write_all(&part[..read]);
             self.said.extend_from_slice(&part[..read]);
             self.said.drain(..self.said.len().saturating_sub(MAX_STDERR_BYTES));
@@ -327,7 +333,7 @@ impl Program {
         if let Some(input) = self.input.as_ref().filter(|_| writes) {
             pipes.push(PollFd::new(input, PollFlags::OUT));
         }
-        // Errors of pipes are found by the next read.
+        // The next read detects any error on the pipes.
         let limit = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
         match poll(&mut pipes, Some(&limit)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -335,7 +341,8 @@ impl Program {
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
         if has_closed(&pipes[1]) && !has_closed(&pipes[0]) {
-            // A closed pipe would end each wait at once, and the program may still respond.
+            // Polling a closed pipe would return immediately, but the program may still respond, so sleep
+            // instead.
             thread::sleep(Duration::from_millis(1));
         }
         Ok(true)
@@ -355,7 +362,8 @@ impl Program {
         if self.has_read_any() { Trouble::Failed(text) } else { Trouble::Broken(text) }
     }
 
-    /// Whether the program has read a part of the present lines. Otherwise they can't be at fault.
+    /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
+    /// failure.
     fn has_read_any(&self) -> bool {
         let (written, before) = self.written;
         written.saturating_sub(self.unread()) > before
@@ -371,7 +379,7 @@ impl Program {
     fn reap(&mut self) -> Option<ExitStatus> {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
-            // It may be blocked until its output is read.
+            // The program may be blocked until its output is read.
             let _ = self.read();
             self.answers.clear();
             match self.child.try_wait() {
@@ -403,7 +411,7 @@ impl Drop for Program {
     fn drop(&mut self) {
         self.input = None;
         self.reap();
-        // Programs that it has started may still run.
+        // The program's child processes may still be running.
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();
     }

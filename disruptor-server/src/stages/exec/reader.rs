@@ -1,14 +1,14 @@
-//! Finds out whether a program is blocked reading its standard input, which means that it has written all
-//! that it will write for the lines so far. Linux shows this in `/proc/PID/task/TID/syscall`; see proc(5).
+//! Detects whether a program is blocked reading its standard input. If it is, the program has written all its
+//! output for the lines sent so far. Linux shows this in `/proc/PID/task/TID/syscall`; see proc(5).
 //!
-//! Programs with an event loop, such as those of Node.js, never block there.
+//! Programs with an event loop, such as Node.js programs, never block in a read.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// How that file begins during `read` and `readv` of descriptor 0. The numbers are those of x86-64, and those
-/// that aarch64 and later architectures share.
+/// How the `syscall` file begins during a `read` or `readv` of descriptor 0. x86-64 has its own syscall
+/// numbers, while aarch64 and later architectures share a common set.
 const READS: [&[u8]; 2] =
     if cfg!(target_arch = "x86_64") { [b"0 0x0 ", b"19 0x0 "] } else { [b"63 0x0 ", b"65 0x0 "] };
 
@@ -17,8 +17,8 @@ const READS: [&[u8]; 2] =
 pub(super) struct Reader(File);
 
 impl Reader {
-    /// Looks for such a thread in a process, and in those that were started after it: it may be a wrapper
-    /// script. `pipe` is the inode of the pipe.
+    /// Searches for a thread that reads the pipe. The process may be a wrapper script, so processes started
+    /// after it are searched too. `pipe` is the inode of the pipe.
     pub(super) fn find(process: u32, pipe: u64) -> Option<Self> {
         let pipe = format!("pipe:[{pipe}]");
         let find_in = |process: u32| {

@@ -1,7 +1,9 @@
-//! The list of the files that a stage has created. The stage appends to no others, and removes no others.
+//! The list of files that a stage has created. The stage never appends to or removes a file that isn't on
+//! this list.
 //!
-//! The ledger has a line of JSON for each file, oldest first: the `sequence` and `time` of its first event,
-//! and the `suffix` of its name. A file counts only while it begins with that event, or is empty.
+//! The ledger has one line of JSON per file, oldest first. A line holds the `sequence` and `time` of the
+//! file's first event, and the `suffix` of the file's name. A file belongs to the stage only while it is
+//! empty or begins with the recorded event.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,7 +20,7 @@ const DIGITS: usize = 20;
 /// The length of the longest [`Stamp`] in a line.
 const MAX_STAMP_BYTES: u64 = 80;
 
-/// Identifies an event. Its sequence alone doesn't: each pipeline counts from 0.
+/// Identifies an event. The sequence alone isn't enough, because every pipeline counts from 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
     pub(super) sequence: Sequence,
@@ -36,7 +38,7 @@ impl Stamp {
         Some(Self { sequence: sequence.parse().ok()?, time: rest.split_once('"')?.0.to_owned() })
     }
 
-    /// Whether a file that begins with these bytes may begin with this event's line.
+    /// Whether `head`, the first bytes of a file, could be the start of this event's line.
     fn fits(&self, head: &[u8]) -> bool {
         let expected = format!("{{\"sequence\":{},\"time\":\"{}\"", self.sequence, self.time);
         expected.bytes().zip(head).all(|(expected, found)| expected == *found)
@@ -57,11 +59,12 @@ pub(super) struct Location {
     pub(super) ledger: PathBuf,
     /// The pipeline's directory.
     pub(super) home: PathBuf,
-    /// `PIPELINE.STAGE`, which goes into the names of the files if others use the directory too.
+    /// `PIPELINE.STAGE`. It is added to the file names if the directory is shared.
     pub(super) owner: String,
     /// Whether this is the default directory, which no other stage uses.
     pub(super) is_private: bool,
-    /// Whether the stage has handled events. If it has no ledger, an older server wrote their files.
+    /// Whether the stage has handled events. If it has, but there is no ledger, an older server version wrote
+    /// the files.
     pub(super) has_run: bool,
 }
 
@@ -72,8 +75,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Reads the ledger, or starts one. `is_in_stream` says whether the pipeline has an event, or returns
-    /// `None` if retention has removed that sequence.
+    /// Reads the ledger, or creates a new one. `is_in_stream` returns whether the pipeline contains an event,
+    /// or `None` if retention has removed the event's sequence.
     pub(super) fn open(
         location: Location,
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
@@ -81,7 +84,8 @@ impl Ledger {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
         let (candidates, is_listed) = match fs::read(&ledger.location.ledger) {
-            // A crash can tear the last line. Its file wasn't created yet.
+            // A crash can leave the last line incomplete. In that case, the file for that line was never
+            // created.
             Ok(text) => {
                 let lines = text.split(|byte| *byte == b'\n');
                 let entries = lines.filter_map(|line| serde_json::from_slice::<Entry>(line).ok());
@@ -90,8 +94,9 @@ impl Ledger {
             Err(error) if error.kind() == ErrorKind::NotFound => (ledger.unlisted()?, false),
             Err(error) => return Err(error),
         };
-        // Files of an earlier pipeline with this name, or with events that a failover lost, are left alone.
-        // An entry that retention keeps us from checking counts if a newer one does.
+        // Ignore files written by an earlier pipeline of the same name, and files with events that were lost
+        // in a failover. If retention prevents checking an entry, the entry is accepted if a newer entry was
+        // accepted.
         for entry in candidates.into_iter().rev() {
             let has_newer = !ledger.entries.is_empty();
             let is_likely = has_newer || is_listed || ledger.location.is_private;
@@ -144,7 +149,7 @@ impl Ledger {
         Ok(self.is_there(entry)?.then(|| self.path(entry)))
     }
 
-    /// Returns the files that can have this event or later ones, oldest first.
+    /// Returns the files that may contain `sequence` or later events, oldest first.
     pub(super) fn since(&self, sequence: Sequence) -> Vec<PathBuf> {
         let first = self.entries.iter().rposition(|entry| entry.first.sequence <= sequence).unwrap_or(0);
         self.entries[first..].iter().map(|entry| self.path(entry)).collect()
@@ -160,8 +165,8 @@ impl Ledger {
     /// Creates the file that will begin with this event. It never replaces a file with data.
     pub(super) fn create(&mut self, first: Stamp) -> io::Result<(File, PathBuf)> {
         self.create_directory()?;
-        // Stages that share the directory choose their names in turn. Without locks, as on some network file
-        // systems, `create_new` still refuses a name that is taken.
+        // The lock makes stages that share the directory choose their file names one at a time. Some network
+        // file systems have no locks, but `create_new` still fails if the name is taken.
         let directory = File::open(self.directory())?;
         let _ = directory.lock();
         let suffix =
@@ -181,7 +186,7 @@ impl Ledger {
         Ok((file, path))
     }
 
-    /// Returns a suffix that no file in the directory has, not even one that was compressed or rotated.
+    /// Returns a suffix that no file in the directory uses, including compressed and rotated files.
     fn free_suffix(&self) -> io::Result<String> {
         let (names, owner) = (self.names()?, &self.location.owner);
         let is_free = |suffix: &String| {
@@ -200,7 +205,7 @@ impl Ledger {
         let (listed, mut line) = (self.entries.len(), serde_json::to_vec(&entry)?);
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
-        // Checking at powers of two keeps the cost for each file constant.
+        // Checking only when the count is a power of two keeps the amortized cost per file constant.
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
@@ -225,7 +230,8 @@ impl Ledger {
         self.save()
     }
 
-    /// Forgets the files that were taken away or replaced. The newest entry stays, for its suffix.
+    /// Drops the entries of files that were removed or replaced. The newest entry is kept, because its suffix
+    /// is still needed.
     fn forget_missing(&mut self) -> io::Result<()> {
         let mut entries = Vec::new();
         for (index, entry) in self.entries.iter().enumerate() {

@@ -1,7 +1,7 @@
-//! Writes events to files, a line of JSON for each.
+//! Writes events to files, one line of JSON per event.
 //!
-//! An event is handled only if its line was just written to a file that still exists, or was found in
-//! one of the stage's own files. When somebody else changes that file, the stage starts a new one.
+//! An event counts as handled only if its line was just written to a file that still exists, or was found in
+//! one of the stage's own files. If another process changes the current file, the stage starts a new file.
 
 mod ledger;
 mod recovery;
@@ -69,7 +69,7 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     let owner = format!("{}.{name}", context.definition.name);
     let directory = stage.directory.as_ref().map_or_else(|| own.join(name), PathBuf::from);
     let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
-        // The next leader may see the same directory, and then continues the same files.
+        // The next leader may share this directory, in which case it appends to the same files.
         directory.join(format!(".{owner}.ledger"))
     } else {
         own.join(format!("{name}.ledger"))
@@ -96,7 +96,7 @@ struct Files {
     /// Whether `keep` has to be applied.
     has_new_file: bool,
     current: Option<Current>,
-    /// Events up to this one may have a line already.
+    /// Events up to this sequence may already have been written.
     written: Sequence,
     search: Option<Search>,
     writer: Writer,
@@ -109,16 +109,16 @@ struct Files {
 struct Current {
     file: File,
     path: PathBuf,
-    /// The length of its complete lines.
+    /// The total length of the file's complete lines.
     length: u64,
     /// The length that is durable.
     synced: u64,
-    /// Its last event.
+    /// The last event in the file.
     last: Sequence,
 }
 
 impl Current {
-    /// Continues a file after its last complete line. Returns `None` if that line isn't an event.
+    /// Reopens a file to append after its last complete line. Returns `None` if that line isn't an event.
     fn resume(path: PathBuf) -> io::Result<Option<Self>> {
         let file = match File::options().read(true).append(true).open(&path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
@@ -132,7 +132,7 @@ impl Current {
         Ok(last.map(|last| Self { file, path, length, synced: length, last: last.sequence }))
     }
 
-    /// Whether the file still has its name, and the length that the stage gave it.
+    /// Whether the file still has its original name, and its length matches what the stage wrote.
     fn is_untouched(&self) -> io::Result<bool> {
         let (own, named) = (self.file.metadata()?, fs::symlink_metadata(&self.path));
         Ok(named.is_ok_and(|it| (it.dev(), it.ino(), it.len()) == (own.dev(), own.ino(), self.length)))
@@ -206,7 +206,7 @@ impl Files {
         // A full disk may cause a partial write.
         current.file.write_all(&self.buffer).inspect_err(|_| current.cut(current.length))?;
         current.length += self.buffer.len() as u64;
-        // A file that was renamed meanwhile has the lines.
+        // If the file was only renamed in the meantime, it still contains the lines.
         if !current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length) {
             let name = current.path.file_name().unwrap_or_default().display();
             return Err(io::Error::other(format!("{name} was removed or changed during a write")));
@@ -266,7 +266,8 @@ impl Handler for Files {
     fn sync(&mut self) -> Result<(), Failure> {
         let Some(current) = &mut self.current else { return Ok(()) };
         if let Err(error) = current.file.sync_data() {
-            // The kernel reports a lost write once, and its cache may still show the lines.
+            // The kernel reports a failed write only once, and the page cache may still contain the lost
+            // lines.
             current.cut(current.synced);
             return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
         }

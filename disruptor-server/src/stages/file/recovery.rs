@@ -1,4 +1,4 @@
-//! Finds out what a stage had written before a crash, so that no event gets a second line.
+//! Determines what a stage wrote before a crash, so that no event is written twice.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -64,7 +64,7 @@ pub(super) fn find_end(file: &File) -> io::Result<(u64, Option<Stamp>)> {
     Ok((end, Stamp::of_line(&line)))
 }
 
-/// Returns the offset after the last line end before `end`, or 0.
+/// Returns the offset after the last newline before `end`, or 0 if there is no newline.
 fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
     while end > 0 {
         let mut block = vec![0; end.min(BLOCK_BYTES) as usize];

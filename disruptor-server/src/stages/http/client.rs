@@ -1,4 +1,5 @@
-//! An HTTP client that calls only allowed targets, keeps its connection, and says how far a request got.
+//! An HTTP client that calls only allowed targets, reuses its connection, and reports at which point a
+//! request failed.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::{Arc, Mutex};
@@ -30,11 +31,11 @@ const VERIFY_TIME: Duration = Duration::from_millis(250);
 /// Why a request has no response.
 #[derive(Debug)]
 pub(super) enum Error {
-    /// There is no working connection, whatever the request is.
+    /// No connection could be established. The failure doesn't depend on the request.
     Unreachable(String),
     /// The request was sent, and the response didn't come in time.
     Timeout,
-    /// The connection ended after the request had begun. The next request gets a verified one.
+    /// The connection closed during the request. The next request uses a verified connection.
     Broken {
         reason: String,
         /// Whether the connection was new, and stayed open until the request was sent.
@@ -48,10 +49,10 @@ pub(super) struct Client {
     state: Arc<Mutex<State>>,
 }
 
-/// What the client and its connector tell each other.
+/// The state that the client shares with its connector.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
-    /// Set from a broken connection until the next response.
+    /// Set when a connection breaks, and cleared by the next response.
     verifies: bool,
     /// Stays set if connecting fails. ureq's errors don't say in which phase they happened.
     is_connecting: bool,
@@ -90,7 +91,7 @@ impl Client {
                 state.verifies = false;
                 Ok(response.map(|body| {
                     let mut bytes = Vec::new();
-                    // A truncated body costs only the connection.
+                    // If the body is truncated, the only consequence is that the connection can't be reused.
                     let _ = body.into_reader().take(MAX_BODY_BYTES).read_to_end(&mut bytes);
                     bytes
                 }))
@@ -110,8 +111,8 @@ fn is_disconnect(error: &io::Error) -> bool {
     [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof].contains(&error.kind())
 }
 
-/// Leaves the lookup to [`AllowedOnly`]. ureq would start a thread for it before each request, also when it
-/// has a connection.
+/// Defers the DNS lookup to [`AllowedOnly`]. Otherwise ureq would start a lookup thread before each request,
+/// even when it already has a connection.
 #[derive(Debug)]
 struct Deferred;
 
@@ -121,7 +122,7 @@ impl Resolver for Deferred {
     }
 }
 
-/// Resolves an allowed name, and connects to one of the addresses that are allowed themselves.
+/// Resolves an allowed host name, and connects to a resolved address that is also allowed.
 #[derive(Debug)]
 struct AllowedOnly {
     permissions: Arc<Permissions>,

@@ -34,7 +34,7 @@ struct Webhook {
     is_json: bool,
     /// The first and the last event in the body.
     events: Option<(Sequence, Sequence)>,
-    /// The failure of a request for these events that the supervisor hasn't counted as an attempt yet.
+    /// A failed request that the supervisor hasn't counted as an attempt yet, with the range of its events.
     uncounted: Option<((Sequence, Sequence), Failure)>,
 }
 
@@ -88,7 +88,7 @@ impl Webhook {
         let header = |(name, value): (&String, &Secret)| {
             Some((name.parse().ok()?, HeaderValue::from_str(value.reveal()).ok()?))
         };
-        // Names that differ only in case are one header.
+        // Header names are case-insensitive.
         let headers: HashMap<HeaderName, _> = stage.headers.iter().filter_map(header).collect();
         Self {
             client: Client::new(Arc::clone(permissions), stage.timeout.0),
@@ -121,8 +121,8 @@ impl Webhook {
             return Err(failure);
         }
         let mut sent = self.post(events);
-        // The target may have closed an idle connection, or be down behind a proxy. The next request shows
-        // whether the events are the cause; if so, both count as attempts.
+        // The target may have closed an idle connection, or may be down behind a proxy. The next request
+        // shows whether the events caused the failure. If they did, both requests count as attempts.
         let is_resent = matches!(sent, Err(Error::Broken { is_verified: false, .. }));
         if is_resent {
             sent = self.post(events);
@@ -158,9 +158,9 @@ fn refusal(response: &Response<Vec<u8>>) -> Failure {
                 "the target redirects to {to}, which this stage doesn't follow: change its `url`"
             ))
         }
-        // The target is busy, whatever the event is.
+        // The target is busy, and the event isn't the cause.
         429 | 503 => Failure::Wait(reason),
-        // The same request can succeed later: these are about timing, credentials or the URL.
+        // These statuses concern timing, credentials or the URL, so the same request can succeed later.
         401 | 403 | 404 | 408 | 425 => Failure::Attempt(reason),
         400..500 if delay.is_none() => Failure::Event(reason),
         _ => Failure::Attempt(reason),

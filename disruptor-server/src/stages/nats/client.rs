@@ -1,8 +1,9 @@
-//! A connection that publishes to NATS, and learns whether the server has taken the messages.
+//! A connection that publishes to NATS, and confirms that the server has accepted the messages.
 //!
-//! Core NATS doesn't acknowledge messages. But a server handles a connection's operations in order, so its
-//! `PONG` follows the `-ERR` of every message that it has refused, and needs no permission. `async-nats`
-//! can't wait for a `PONG`, and reconnects without saying which messages were lost.
+//! Core NATS doesn't acknowledge messages. However, a server handles a connection's operations in order, so
+//! the `-ERR` for any rejected message arrives before the next `PONG`. A `PING` also needs no permission.
+//! `async-nats` isn't used because it can't wait for a `PONG`, and it reconnects without reporting which
+//! messages were lost.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -41,7 +42,7 @@ struct Info {
 /// A message for one of the client's subscriptions.
 pub(super) struct Reply {
     pub(super) subject: String,
-    /// Whether the server says that nobody has subscribed to the request's subject.
+    /// Whether the server reported that the request's subject has no subscribers.
     pub(super) has_no_responders: bool,
     pub(super) payload: Vec<u8>,
 }
@@ -114,7 +115,8 @@ impl Client {
         self.confirm()
     }
 
-    /// Queues a message. `reply` may be empty, and `headers` is the whole block, from `NATS/1.0` on.
+    /// Queues a message. `reply` may be empty. `headers` is the complete header block, starting with
+    /// `NATS/1.0`.
     pub(super) fn publish(&mut self, subject: &str, reply: &str, headers: &str, data: &[u8]) {
         let sizes = (headers.len(), headers.len() + data.len());
         let space = if reply.is_empty() { "" } else { " " };
@@ -132,7 +134,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends what is queued. The timeout for what [`receive`](Self::receive) returns starts here.
+    /// Sends the queued operations, and starts the timeout for [`receive`](Self::receive).
     pub(super) fn send(&mut self) -> io::Result<()> {
         self.sent_at = Instant::now();
         let pending = std::mem::take(&mut self.pending);

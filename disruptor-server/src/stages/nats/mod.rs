@@ -1,4 +1,4 @@
-//! Publishes events to a subject of NATS, or through it to a stream of JetStream.
+//! Publishes events to a NATS subject, or to a JetStream stream through that subject.
 
 mod client;
 
@@ -24,7 +24,7 @@ use client::{Client, Login};
 /// The length of the longest subject.
 const MAX_SUBJECT_BYTES: usize = 255;
 
-/// A connection that was idle for longer is checked before a batch is sent.
+/// If a connection has been idle for longer than this, it is checked before a batch is sent.
 const MAX_UNCHECKED_IDLE: Duration = Duration::from_secs(1);
 
 struct Nats {
@@ -37,7 +37,8 @@ struct Nats {
     /// The number for the next reply subject.
     requests: u64,
     messages: Vec<Message>,
-    /// The events of failed batches that JetStream has stored. Retries can outlast its duplicate window.
+    /// The events from failed batches that JetStream has already stored. They are tracked here because
+    /// retries can outlast JetStream's duplicate window.
     stored: BTreeSet<Sequence>,
     size: usize,
     client: Option<Client>,
@@ -183,7 +184,7 @@ impl Nats {
         Ok(client)
     }
 
-    /// Publishes the batch, and returns when the server has taken all of it.
+    /// Publishes the batch, and returns when the server has accepted every message.
     fn publish(&mut self, client: &mut Client) -> Result<(), Failure> {
         let size = |message: &Message| message.headers.len() + message.data.len();
         if let Some(size) = self.messages.iter().map(size).find(|size| *size > client.max_payload) {
@@ -192,7 +193,7 @@ impl Nats {
                 format!("the message has {size} bytes, and the NATS server's `max_payload` is {most}");
             return Err(Failure::Event(reason));
         }
-        // Each attempt has new numbers, so that a late acknowledgement confirms no other message.
+        // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
         let numbers = self.requests..self.requests + self.messages.len() as u64;
         self.requests = numbers.end;
         for (number, message) in numbers.clone().zip(&self.messages) {
@@ -214,7 +215,7 @@ impl Nats {
         }
     }
 
-    /// Waits for all replies, and leaves the requests in `waiting` whose messages weren't stored.
+    /// Waits for all replies. Afterwards, `waiting` contains only the requests whose messages weren't stored.
     fn await_acks(&self, client: &mut Client, waiting: &mut BTreeMap<u64, Sequence>) -> Result<(), Failure> {
         let failed = |error| self.failed("publish to JetStream on", &error);
         client.send().map_err(failed)?;
@@ -232,7 +233,8 @@ impl Nats {
             match serde_json::from_slice(&reply.payload) {
                 Ok(Ack::Refused { error: Refusal { code, description } }) => {
                     let reason = format!("JetStream rejected the message: {description}");
-                    // Other codes say that the stream is full or unavailable, whatever the message is.
+                    // Other codes mean that the stream is full or unavailable, so the message isn't the
+                    // cause.
                     let failure = if code == 400 { Failure::Attempt(reason) } else { Failure::Wait(reason) };
                     (result, refused) = (result.and(Err(failure)), refused + 1);
                 }
@@ -280,7 +282,8 @@ impl Handler for Nats {
         if self.messages.is_empty() {
             return Ok(());
         }
-        // Nobody answers the server's pings between batches, so it closes idle connections after a while.
+        // The client doesn't answer pings between batches, so the server eventually closes an idle
+        // connection.
         let is_alive =
             |client: &mut Client| client.idle_for() < MAX_UNCHECKED_IDLE || client.confirm().is_ok();
         let mut client = match self.client.take().and_then(|mut it| is_alive(&mut it).then_some(it)) {
