@@ -1,8 +1,9 @@
 //! Progress words: a count of events, and flags for its readers in the high bits.
 //!
-//! A stage's word is the next sequence that it will handle, so everything below it is done. A single load
-//! tells a reader that there are events, that there will be no more, or that it must stop: the hot path reads
-//! no other flag. The count has 60 bits, which last 36 years at one event per nanosecond.
+//! A stage's word holds the next sequence that the stage will handle, so all lower sequences are done. A
+//! single load tells a reader whether there are events, whether the stream has ended, and whether the reader
+//! must stop. The hot path reads no other flag. The count has 60 bits, which last 36 years at one event per
+//! nanosecond.
 
 use crate::Sequence;
 
@@ -12,13 +13,14 @@ pub(crate) const HOLES: i64 = 1 << 60;
 pub(crate) const HALT: i64 = 1 << 61;
 /// The count is final.
 pub(crate) const END: i64 = 1 << 62;
-/// The lowest flag: a word without flags is below it, and a word with flags isn't.
+/// The lowest flag bit. A word is below this value if and only if it has no flags.
 pub(crate) const FLAGS: i64 = HOLES;
 
 const COUNT: i64 = FLAGS - 1;
 
-/// No claim reaches beyond this. Refused claims also count until they are rolled back: below the flags there
-/// is room for a thousand claims the size of the largest ring.
+/// No claim may extend beyond this sequence. Refused claims are also counted until they are rolled back. The
+/// gap between this value and the flag bits has room for a thousand claims, each as large as the largest
+/// ring.
 pub(crate) const LAST: i64 = FLAGS - (1 << 50);
 
 /// The count in a word.
@@ -31,13 +33,13 @@ pub(crate) const fn count(word: i64) -> Sequence {
 /// and no flag is set.
 #[inline(always)]
 pub(crate) const fn plainly_beyond(word: i64, next: Sequence) -> bool {
-    // One subtraction and one comparison: a flag makes the difference large, and a lack of events makes it
-    // wrap.
+    // This needs only one subtraction and one comparison. If a flag is set, the difference is large. If there
+    // are no events, the difference wraps around and is also large.
     (word.wrapping_sub(next).wrapping_sub(1) as u64) < (FLAGS / 2) as u64
 }
 
-/// Combines two words for a reader of both: the lower count, the flags of both, and an end only if the lower
-/// word has ended.
+/// Combines two words for a reader that waits for both. The result has the lower count and the flags of both
+/// words. It has the end flag only if the word with the lower count has ended.
 #[inline(always)]
 pub(crate) fn join(a: i64, b: i64) -> i64 {
     if (a | b) < FLAGS { if a < b { a } else { b } } else { join_flagged(a, b) }

@@ -51,8 +51,8 @@ pub struct ThreadPlan {
 pub enum Scheduling {
     /// The OS's default policy.
     Ordinary,
-    /// Real-time priority (`SCHED_FIFO`), from 1 to 99. Until it blocks, the thread preempts all threads with
-    /// a lower priority or none.
+    /// Real-time priority (`SCHED_FIFO`), from 1 to 99. While the thread is runnable, it preempts all normal
+    /// threads and all real-time threads with a lower priority.
     Fifo(u8),
 }
 

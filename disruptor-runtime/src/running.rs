@@ -15,7 +15,7 @@ use crate::run_plan::RunPlan;
 use crate::stage::launch::Collect;
 use crate::sync::{Arc, Mutex, PoisonError, thread};
 
-/// How long a join waits for producers that publish nothing before it reports that.
+/// How long a join waits for idle producers before it reports a warning.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// How often a drop checks whether the stages that it waits for still have a live process.
@@ -69,8 +69,8 @@ impl<H> Running<H> {
         }
     }
 
-    /// Makes this a handle that doesn't end the pipeline when it is dropped. The producer is in another
-    /// process, so a join can't have been called too early.
+    /// Makes this a handle that doesn't end the pipeline when it is dropped. A join on this handle doesn't
+    /// warn about idle producers, because the producer is in another process.
     pub(crate) fn attached(mut self) -> Self {
         self.attached = true;
         self.may_be_idle()
@@ -90,9 +90,9 @@ impl<H> Running<H> {
     /// forever. If nothing is published for three seconds, it prints a warning on stderr, or logs one with
     /// the feature `tracing`.
     ///
-    /// Handlers live until the join returns them. A loop that reads from a channel whose sender belongs to a
-    /// handler therefore doesn't end before the join. To drop such a handler as soon as its stage ends,
-    /// create it on the stage's thread: `work = move || move |event| …`.
+    /// Handlers live until the join returns them. If a handler owns the sender of a channel, a loop that
+    /// reads from that channel therefore doesn't end before the join. To drop such a handler as soon as its
+    /// stage ends, create it on the stage's thread: `work = move || move |event| …`.
     ///
     /// The join waits only for stages with threads, not for pollers. If all stages are pollers, it returns at
     /// once, and the pipeline keeps running.
@@ -128,8 +128,8 @@ impl<H> Running<H> {
     pub fn join_within(mut self, limit: Duration) -> Result<H, JoinError<H>> {
         let stages = self.memory.control().wait_for_end(Some(limit));
         if stages.is_empty() {
-            // All stages have ended, so only destructors may still run on the threads. They may take longer
-            // than the limit, so nothing waits for them.
+            // All stages have ended, so only destructors may still be running on the threads. Destructors may
+            // take longer than the limit, so the threads aren't joined.
             self.threads.clear();
             drop(self.memory.control().added_threads());
             self.join().map_err(JoinError::Failed)
@@ -166,9 +166,9 @@ impl<H> Running<H> {
     /// Closes the pipeline to all producers, stops each stage after its current batch, and joins. Events
     /// after that batch aren't handled. The option `batch` limits the size of a batch.
     ///
-    /// If a single producer is publishing at the same time, the stages may start one more batch; up to 32
-    /// more during [`publish_each`](crate::Producer::publish_each), and up to 16 during
-    /// [`publish_batches`](crate::Producer::publish_batches).
+    /// If a single producer is publishing at the same time, the stages may start one more batch. They may
+    /// start up to 32 more batches during [`publish_each`](crate::Producer::publish_each), and up to 16 more
+    /// during [`publish_batches`](crate::Producer::publish_batches).
     ///
     /// # Errors
     /// Like [`join`](Self::join).
@@ -283,8 +283,8 @@ impl<H> Drop for Running<H> {
         if !self.overdue && !self.is_own_thread() {
             while !self.memory.control().wait_for_end(Some(LIVENESS_CHECK_INTERVAL)).is_empty() {
                 if self.memory.segment().is_some_and(|segment| segment.waits_for_nobody()) {
-                    // A join would wait until the stage has a process again, or until its stopped process is
-                    // resumed.
+                    // A join would block until a new process runs the stage, or until the stage's stopped
+                    // process is resumed.
                     return;
                 }
             }

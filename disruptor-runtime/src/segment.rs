@@ -69,7 +69,7 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     /// Returns the first failure in any process, with the error that caused it unless the stage panicked.
     fn failure(&self) -> Option<(FailureText, BoxError)>;
 
-    /// Returns true if a stage that hasn't ended has no process, or one that has died or is stopped.
+    /// Returns true if an unfinished stage has no process, or if its process has died or is stopped.
     fn waits_for_nobody(&self) -> bool;
 }
 

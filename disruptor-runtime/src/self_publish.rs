@@ -63,11 +63,12 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
     memory.stages().iter().any(|stage| stage.cold.thread.load(Ordering::Relaxed) == mark)
 }
 
-/// Fails the pipeline and returns true if the calling thread would wait for itself: it needs every stage to
-/// pass `must_pass`, and runs a stage that hasn't handled that event.
+/// Fails the pipeline and returns true if the calling thread would wait for itself. This is the case if the
+/// thread needs every stage to pass `must_pass`, but runs a stage that hasn't handled that event.
 ///
-/// This leaves no deadlock: the stage thread with the lowest pending claim waits only for stages that don't
-/// wait for room themselves, because any that did would have been refused.
+/// This check rules out deadlocks. Consider the stage thread with the lowest pending claim. It waits only for
+/// stages that aren't waiting for room themselves, because the claim of any such stage would have been
+/// refused.
 #[cold]
 pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
     fails(memory, held_back_by(memory, thread_mark(), must_pass))
@@ -77,10 +78,12 @@ pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
 /// another thread that hasn't used it yet.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The corresponding timeout for a poller that hasn't handled any event. Its thread may still be starting.
+/// Like `POLLER_TIMEOUT`, for a poller that hasn't handled any event yet. The thread that will drive it may
+/// still be starting.
 const POLLER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout of a wait for room that may depend on a poller driven by the waiting thread itself.
+/// A timeout for a producer that waits for room while its own thread may be driving the poller that keeps the
+/// ring full.
 #[derive(Clone, Copy)]
 pub(crate) struct PollerTimeout(Option<(Instant, Duration)>);
 

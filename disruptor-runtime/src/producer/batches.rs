@@ -84,7 +84,8 @@ impl<Types: ProducerTypes> Producer<Types> {
                     break;
                 }
             }
-            // Not `size.min(count - first)`: if the size is a constant, the length of the slice is one, too.
+            // Avoids `size.min(count - first)`, so that the slice has a constant length whenever `size` is a
+            // constant.
             self.publish_batch(size, |batch| write(batch, first))?;
             first += size;
         }
@@ -94,11 +95,11 @@ impl<Types: ProducerTypes> Producer<Types> {
         Ok(())
     }
 
-    /// Publishes batches, at most `count` events, while there is contiguous room for `BATCHES_PER_CHECK` of
-    /// them. Returns the number of events.
+    /// Publishes up to `count` events in batches, as long as there is contiguous room for `BATCHES_PER_CHECK`
+    /// batches. Returns the number of published events.
     ///
-    /// For single producers only: nobody else waits for their claims, so slots that a panic in `write` leaves
-    /// unpublished are simply claimed again.
+    /// Only a single producer may use this. No other thread waits for its claims, so if `write` panics, the
+    /// unpublished slots are simply claimed again later.
     #[inline(always)]
     fn publish_several<const BATCHES_PER_CHECK: usize>(
         &mut self,

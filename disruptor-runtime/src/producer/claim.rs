@@ -1,4 +1,5 @@
-//! Claims that the caller holds: slots that it writes in its own time, and then publishes or aborts.
+//! Claims that the caller holds. The caller writes the slots at its own pace, and then publishes or aborts
+//! the claim.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -14,14 +15,17 @@ use crate::memory::Memory;
 
 /// Claimed slots that are not published yet: `count` events, to be written in place and in any order.
 ///
-/// [`publish`](Self::publish) makes them visible together. [`abort`](Self::abort) discards them, and so does
-/// dropping the claim, including during a panic. A single producer then publishes nothing, and its next claim
-/// gets the same sequences. With several producers the sequences are used up, and all stages skip the slots.
+/// [`publish`](Self::publish) makes all the events visible together. [`abort`](Self::abort) discards them.
+/// Dropping the claim also discards them, even during a panic. After an abort, a single producer has
+/// published nothing, and its next claim gets the same sequences. With several producers, the aborted
+/// sequences are not reused, and all stages skip their slots.
 ///
-/// With several producers, stages handle later events only after this claim has ended, and a drain waits for
-/// it. Don't hold a claim for long, nor while joining the pipeline.
+/// With several producers, the stages can't handle later events until this claim is published or aborted. A
+/// drain also waits for the claim. Don't hold a claim for long, and don't hold one while you join the
+/// pipeline.
 ///
-/// A leaked claim ([`std::mem::forget`]) is aborted by its producer, at its next claim or when it is dropped.
+/// If a claim is leaked ([`std::mem::forget`]), its producer aborts it when the producer next claims slots or
+/// is dropped.
 ///
 /// A slot still holds the contents of its previous event; anything that you don't overwrite is published
 /// unchanged.
@@ -46,7 +50,8 @@ pub unsafe trait Claims {
     /// The type of the events.
     type Event;
 
-    /// The slots of a claim: those up to the end of the ring, and those from its start.
+    /// Returns the slots of a claim as two slices: the slots before the ring wraps around, and the slots
+    /// after.
     #[doc(hidden)]
     fn claimed(&self, first: Sequence, count: usize) -> (*mut [Self::Event], *mut [Self::Event]);
 
@@ -62,21 +67,21 @@ pub unsafe trait Claims {
     fn abort_claim(&mut self);
 }
 
-/// A claim of one of several producers that its guard hasn't ended yet, and the producer's limit before the
-/// claim.
+/// A claim that its guard hasn't published or aborted yet, in a pipeline with several producers. Also stores
+/// the producer's limit from before the claim.
 pub(super) struct Open {
     pub(super) first: Sequence,
     pub(super) count: usize,
     pub(super) limit: Sequence,
 }
 
-/// The producer's limit while a claim is open. No claim is below it, so the next one takes the slow path,
-/// which aborts the open claim. The fast path needs no check for it.
+/// The producer's limit while a claim is open. No sequence is below this limit, so the next claim takes the
+/// slow path, which aborts the open claim. The fast path therefore needn't check for an open claim.
 const UNSETTLED: Sequence = Sequence::MIN;
 
 impl<Types: ProducerTypes> Producer<Types> {
     /// Claims `count` slots together. Write the events through the claim, then publish it. While the ring is
-    /// full this waits, using the pipeline's `producer_wait`. A `count` of 0 returns an empty claim
+    /// full, this method waits, using the pipeline's `producer_wait`. A `count` of 0 returns an empty claim
     /// immediately.
     ///
     /// # Errors
@@ -186,16 +191,17 @@ impl<'a, P: Claims> Claim<'a, P> {
         self.count == 0
     }
 
-    /// The events: those up to the end of the ring, and those from its start.
+    /// Returns the events as two slices: the events before the ring wraps around, and the events after.
     #[must_use]
     pub fn slices(&self) -> (&[P::Event], &[P::Event]) {
         let (before_wrap, after_wrap) = self.producer.claimed(self.first, self.count);
-        // SAFETY: the slots are claimed. Until the claim is published or aborted, it is the only access to
-        // them, and the result borrows it.
+        // SAFETY: the slots are claimed. Until the claim is published or aborted, the slots can only be
+        // accessed through the claim, and the result borrows the claim.
         unsafe { (&*before_wrap, &*after_wrap) }
     }
 
-    /// The events, mutable: those up to the end of the ring, and those from its start.
+    /// Returns the events as two mutable slices: the events before the ring wraps around, and the events
+    /// after.
     #[must_use]
     pub fn slices_mut(&mut self) -> (&mut [P::Event], &mut [P::Event]) {
         let (before_wrap, after_wrap) = self.producer.claimed(self.first, self.count);
@@ -235,8 +241,8 @@ impl<'a, P: Claims> Claim<'a, P> {
 
     /// Publishes all events of the claim and returns their sequences.
     ///
-    /// If the pipeline was closed meanwhile, they may never be handled; the producer's next call reports the
-    /// close.
+    /// If the pipeline was closed in the meantime, the events may never be handled. The producer's next call
+    /// then reports the close.
     pub fn publish(self) -> Range<Sequence> {
         let sequences = self.sequences();
         let mut claim = ManuallyDrop::new(self);

@@ -18,15 +18,16 @@ pub(super) struct ColdState<Types: ProducerTypes> {
 
 impl<Types: ProducerTypes> ColdState<Types> {
     /// Gives the fields their own cache lines. Otherwise producers that are cloned one after the other would
-    /// share lines, and producers that hold claims write here (false sharing).
+    /// share cache lines. That would cause false sharing, because a producer writes these fields when it
+    /// holds a claim.
     pub(super) fn new(gates: Types::Gates, wait: Types::Wait) -> Box<CachePadded<Self>> {
         Box::new(CachePadded::new(Self { gates, wait, overflow: Overflow::default(), open: None }))
     }
 }
 
 /// A producer on its slow path. The claimant is a copy, so the address of the producer itself never escapes.
-/// A loop that publishes can then keep the producer's fields in registers; otherwise each store of the cursor
-/// would force it to store and reload them.
+/// A publishing loop can therefore keep the producer's fields in registers. Otherwise the loop would have to
+/// store and reload those fields around each store of the cursor.
 pub(super) struct SlowPath<'a, Types: ProducerTypes> {
     pub(super) memory: &'a Types::Memory,
     pub(super) claimant: &'a mut Claimant,

@@ -9,24 +9,26 @@ use crate::memory::{AnyMemory, Memory};
 use crate::publication::{Claimant, Publication};
 use crate::sync::black_box;
 
-/// A single producer checks for room, and for a close, once per this many events. Of 8, 16 and 32, 32 was the
-/// fastest (docs/operating/tuning.md); with more, it would notice a close later.
+/// A single producer checks for room, and for a close, once per this many events. In measurements, 32 was
+/// faster than 8 and 16 (docs/operating/tuning.md). With a larger value, the producer would detect a close
+/// later.
 const STRETCH: usize = 32;
 
-/// In smaller rings the producer checks for each event. It constantly waits for room in such rings, and
-/// waiting for a whole stretch makes it late for the first free slot: with spinning waits it was half as fast
-/// with 16 slots, and equally fast from 256 on (docs/operating/tuning.md).
+/// In rings smaller than this, the producer checks for room before every event. A producer constantly waits
+/// for room in a small ring, and waiting for `STRETCH` free slots would keep it from using the first free
+/// slot promptly. With spinning wait strategies, waiting for `STRETCH` slots halved the throughput of a
+/// 16-slot ring, and made no difference at 256 slots or more (docs/operating/tuning.md).
 const MIN_RING: usize = 2048;
 
 impl<Types: ProducerTypes> Producer<Types> {
-    /// Publishes `count` events one by one. It calls `write` with each event and its index, from 0 on, and
-    /// makes the event visible before it writes the next one. `count` may exceed the ring; while the ring is
-    /// full this waits, as [`publish`](Self::publish) does.
+    /// Publishes `count` events one by one. Calls `write` with each event and its index, starting at 0, and
+    /// makes each event visible before writing the next. `count` may exceed the ring size. While the ring is
+    /// full, this method waits, as [`publish`](Self::publish) does.
     ///
-    /// With one producer and a ring of 2,048 slots or more this takes fewer instructions than a loop over
-    /// `publish`: it checks for room once per thirty-two events, if their slots are free and contiguous. No
-    /// event is delayed by the next one, even if `write` is slow. But if `write` blocks, for example on a
-    /// message, a loop over `publish` notices a close sooner.
+    /// With one producer and a ring of 2,048 slots or more, this method needs fewer instructions than a loop
+    /// over `publish`. It checks for room only once per thirty-two events, provided that their slots are free
+    /// and contiguous. An event never waits for the next event to be written, even if `write` is slow. But if
+    /// `write` blocks, for example to receive a message, a loop over `publish` detects a close sooner.
     ///
     /// ```
     /// # use disruptor_runtime::{Closed, Publisher};
@@ -36,13 +38,14 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// ```
     ///
     /// # Errors
-    /// [`Closed`] once the pipeline accepts no more events; `write` isn't called for the rest. A single
-    /// producer may notice a close up to thirty-two events late: what it publishes meanwhile may never be
-    /// handled, and if those were the last events, this returns `Ok`, as `publish` may for one event. A
-    /// `count` of 0 always succeeds.
+    /// [`Closed`] once the pipeline accepts no more events, in which case `write` isn't called for the
+    /// remaining events. A single producer may detect a close up to thirty-two events late. The events that
+    /// it publishes in the meantime may never be handled. If they were the last events, this method returns
+    /// `Ok`. (`publish` has the same race, but only for one event.) A `count` of 0 always succeeds.
     ///
     /// # Panics
-    /// Only if `write` panics: its event isn't published, earlier events are, and the producer stays usable.
+    /// Only if `write` panics. In that case the current event isn't published, earlier events remain
+    /// published, and the producer is still usable.
     #[inline]
     pub fn publish_each(
         &mut self,
@@ -77,11 +80,11 @@ impl<Types: ProducerTypes> Producer<Types> {
         Ok(())
     }
 
-    /// Publishes the events with these indexes while there is contiguous room for a stretch of them. Returns
-    /// the index of the next event.
+    /// Publishes the events with these indexes, as long as there is contiguous room for `STRETCH` events.
+    /// Returns the index of the next event.
     ///
-    /// For single producers only: nobody else waits for their claims, so slots that a panic in `write` leaves
-    /// unpublished are simply claimed again.
+    /// Only a single producer may use this. No other thread waits for its claims, so if `write` panics, the
+    /// unpublished slots are simply claimed again later.
     #[inline(always)]
     fn publish_stretches<const STRETCH: usize>(
         &mut self,
@@ -90,9 +93,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> usize {
         debug_assert!(!Types::MULTI_PRODUCER, "each claim of one of several producers is ended as a whole");
         let memory = &**self.memory;
-        // Hides the constant from the compiler, which would otherwise compute the cursor from another counter
-        // for each event instead of incrementing it. In a loop that does nothing else this saves a quarter of
-        // the time.
+        // Hides the constant from the compiler. Otherwise the compiler would derive the cursor from another
+        // counter for each event, instead of incrementing the cursor. In a loop that only publishes, hiding
+        // the constant saves 25 % of the time.
         let one = black_box(1);
         let mut local = LocalClaimant::new(&mut self.claimant);
         let mut index = indexes.start;

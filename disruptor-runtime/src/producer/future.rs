@@ -14,22 +14,22 @@ use crate::signal::WaiterId;
 use crate::wait::{self, Blocks, Wait};
 
 impl<Types: ProducerTypes> Producer<Types> {
-    /// Like [`publish`](Self::publish), for async tasks: while the ring is full the task sleeps, and a stage
-    /// that makes room wakes it.
+    /// Like [`publish`](Self::publish), for async tasks. While the ring is full, the task sleeps until a
+    /// stage frees a slot and wakes it.
     ///
-    /// While there is room it is as fast as `publish`. Stages wake only producers that block, so the pipeline
-    /// must declare `producer_wait: Blocking;` (see [`Blocks`]). It works with any executor. Needs the
-    /// feature `async`.
+    /// While the ring has room, this method is as fast as `publish`. Stages only wake producers that have a
+    /// blocking wait strategy, so the pipeline must declare `producer_wait: Blocking;` (see [`Blocks`]). The
+    /// method works with any executor, and requires the `async` feature.
     ///
     /// The future is cancel-safe: if it is dropped before it is ready, it has published nothing and holds no
-    /// claim, because it claims slots only when there is room, and writes them immediately. With several
-    /// producers it therefore doesn't queue: producers that wait in [`publish`](Self::publish), or find room
-    /// first, take precedence.
+    /// claim. This is because it claims slots only when there is room, and writes them immediately. With
+    /// several producers, the future therefore has no place in the queue for slots. Producers that wait in
+    /// [`publish`](Self::publish), or that find room first, take precedence.
     ///
     /// A handler must not block its stage's thread on this future. If the handler's own stage keeps the ring
-    /// full, it deadlocks until the pipeline is halted, or closed from elsewhere. `publish` detects that case
-    /// and fails; this method can't, because it doesn't know on which thread the task will be awaited. Use
-    /// [`try_publish`](Self::try_publish) in handlers.
+    /// full, the handler deadlocks until the pipeline is halted, or closed by another thread. `publish`
+    /// detects this deadlock and fails. This method can't detect it, because it doesn't know on which thread
+    /// the task will be awaited. Use [`try_publish`](Self::try_publish) in handlers.
     ///
     /// # Errors
     /// [`Closed`], as for `publish`. A sleeping task is woken when the pipeline closes.
@@ -90,7 +90,7 @@ pub struct PublishingBatch<'p, Types: ProducerTypes, X> {
     write: Option<X>,
 }
 
-/// The future moves what it polls and never pins it.
+/// The future never pins its fields, and may move them when it is polled.
 impl<Types: ProducerTypes, X> Unpin for Publishing<'_, Types, X> {}
 
 /// As above.

@@ -68,8 +68,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Creates a producer for this memory.
     ///
     /// # Safety
-    /// Once `gates` has passed a sequence, no stage touches its slot any more. Unless the head supports
-    /// several producers, this is the only one.
+    /// Once `gates` has passed a sequence, no stage may access that sequence's slot any more. Unless the head
+    /// supports several producers, no other producer may exist.
     pub(crate) unsafe fn new(memory: Arc<Types::Memory>, gates: Types::Gates, wait: Types::Wait) -> Self {
         let mut claimant = memory.head().join();
         claimant.lap = Lap::new(memory.slot(claimant.next as usize), claimant.next);
@@ -108,8 +108,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     #[inline(always)]
     fn on_slow_path<R>(&mut self, act: impl FnOnce(&mut SlowPath<'_, Types>) -> R) -> R {
         let mut claimant = self.claimant;
-        // If `act` panics, as a custom wait strategy may, the copy is lost. Nothing that may panic follows a
-        // grant (`wait_for_space.rs`), so at worst a raised limit is lost with it.
+        // If `act` panics, for example in a custom wait strategy, the copy is lost. No code that may panic
+        // runs after a grant (`wait_for_space.rs`), so at worst the producer loses an increase of its limit.
         let result =
             act(&mut SlowPath { memory: &self.memory, claimant: &mut claimant, cold: &mut self.cold });
         self.claimant = claimant;
@@ -133,19 +133,20 @@ impl<Types: ProducerTypes> Producer<Types> {
         producer
     }
 
-    /// Claims the next slot, lets `write` fill it in place, and publishes it. While the ring is full this
-    /// waits, using the pipeline's `producer_wait`.
+    /// Claims the next slot, lets `write` fill it in place, and publishes it. While the ring is full, this
+    /// method waits, using the pipeline's `producer_wait`.
     ///
     /// The slot that `write` gets still holds the contents of its previous event, or the initial value.
     ///
     /// A handler may publish to its own pipeline. But if the ring is full because of the handler's own stage,
-    /// the handler would deadlock. The pipeline then fails with [`OwnRing`](crate::OwnRing) as the cause, and
-    /// this returns [`Closed`]. The same applies to a thread that also drives the [`Poller`](crate::Poller)
-    /// that keeps the ring full, after five seconds in which no other thread has polled. In both cases,
-    /// [`try_publish`](Self::try_publish) returns [`Full`](TryPublishError::Full) instead, and the pipeline
-    /// doesn't fail.
+    /// waiting would deadlock. The pipeline then fails with [`OwnRing`](crate::OwnRing) as the cause, and
+    /// this method returns [`Closed`]. The pipeline also fails if the publishing thread drives the
+    /// [`Poller`](crate::Poller) that keeps the ring full, and no other thread polls it for five seconds. In
+    /// both cases, [`try_publish`](Self::try_publish) returns [`Full`](TryPublishError::Full) instead, and
+    /// the pipeline doesn't fail.
     ///
-    /// Don't publish through a clone from within `write`: if the ring is full, it deadlocks.
+    /// Don't publish through a clone of the producer from within `write`. That call deadlocks if the ring is
+    /// full.
     ///
     /// # Errors
     /// [`Closed`] once the pipeline accepts no more events, because a stage failed or the pipeline was shut
@@ -253,8 +254,8 @@ pub trait ProducersMulti {}
 impl<Types: ProducerTypes<Memory: Memory<Head: Cloneable>>> ProducersMulti for Producer<Types> {}
 
 impl<Types: ProducerTypes<Memory: Memory<Head = Single>>> Producer<Types> {
-    /// A call never compiles, but gets [`Cloneable`]'s error message, which is more helpful than that of a
-    /// missing `Clone`.
+    /// A call to this method never compiles. The method exists so that the compiler prints [`Cloneable`]'s
+    /// error message, which is more helpful than the error for a missing `Clone`.
     // It takes `&mut self`, so that cloning a `&Producer` still just copies the reference.
     #[doc(hidden)]
     #[allow(clippy::should_implement_trait, reason = "the trait is implemented, too")]

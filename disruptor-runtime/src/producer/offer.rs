@@ -11,8 +11,8 @@ use crate::publication::{Publication, Refused};
 
 /// What happens to an event that is offered while the ring is full.
 ///
-/// Set by `overflow`, or by [`Pipeline::overflow`](crate::Pipeline::overflow). [`Producer::offer`] and
-/// [`Producer::offer_batch`] follow it, and read it only when the ring is full.
+/// Set this rule with the `overflow` setting, or with [`Pipeline::overflow`](crate::Pipeline::overflow).
+/// [`Producer::offer`] and [`Producer::offer_batch`] apply the rule, and read it only when the ring is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Overflow {
     /// The producer waits, as in [`publish`](Producer::publish).
@@ -52,8 +52,9 @@ impl<T> Offered<T> {
 
 impl<Types: ProducerTypes> Producer<Types> {
     /// Publishes like [`publish`](Self::publish) if there is room. If the ring is full, the pipeline's
-    /// [`Overflow`] rule decides: this waits, returns [`Full`](TryPublishError::Full), or drops the event,
-    /// counts it ([`dropped`](Self::dropped)) and returns [`Offered::Dropped`].
+    /// [`Overflow`] rule decides whether this method waits, returns [`Full`](TryPublishError::Full), or drops
+    /// the event. A dropped event is counted in [`dropped`](Self::dropped), and the method returns
+    /// [`Offered::Dropped`].
     ///
     /// # Errors
     /// [`TryPublishError::Full`] under [`Overflow::Error`]; [`TryPublishError::Closed`] under every rule.

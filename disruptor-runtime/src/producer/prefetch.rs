@@ -1,26 +1,26 @@
 //! Prefetches the cache lines that a producer is about to write.
 //!
-//! Stages have read the slots since they were last written, so their lines are in other cores' caches. Stores
-//! become visible in order: each would stall on its cache line while later stores, whose lines are also
-//! remote, pile up behind it.
+//! Stages have read the slots since they were last written, so the slots' cache lines are in other cores'
+//! caches. Stores become visible in order. Without prefetching, each store would stall on its cache line, and
+//! later stores to other remote lines would queue up behind it.
 
 use crate::Sequence;
 use crate::lap::Lap;
 use crate::memory::Memory;
 use crate::prefetch::{LINE, prefetch};
 
-/// Prefetch distance in bytes. Of 4, 8, 16 and 20 lines, 8 was the fastest, or close to it
-/// (docs/operating/tuning.md).
+/// Prefetch distance in bytes. Distances of 4, 8, 16 and 20 cache lines were measured, and 8 was the fastest
+/// or nearly so (docs/operating/tuning.md).
 const DISTANCE_BYTES: usize = 8 * LINE;
-/// Size of the largest event to prefetch. It made no difference at 256 bytes, and took 6 % more time at
-/// 1,024.
+/// The size of the largest event to prefetch. Prefetching made no difference for 256-byte events, and took 6
+/// % more time for 1,024-byte events.
 const MAX_EVENT_BYTES: usize = 4 * LINE;
-/// The maximum number of events to prefetch in a batch, which may be as long as the ring. It made no
-/// difference to batches of 128 and 1,024 events.
+/// The maximum number of events to prefetch in a batch. A batch itself may be as long as the ring.
+/// Prefetching made no difference for batches of 128 and 1,024 events.
 const MAX_COUNT: usize = 128;
 
-/// Number of events per call of [`prefetch_slot`], a power of two: as many as share a cache line, or 1 if an
-/// event needs more than half a line.
+/// The number of events per call of [`prefetch_slot`], which is a power of two. This is the number of events
+/// that share a cache line, or 1 if an event needs more than half a line.
 pub(super) const fn events_per_line<E>() -> usize {
     match size_of::<E>() {
         0 => 1 << 10,
@@ -38,8 +38,9 @@ pub(super) fn prefetch_slot<M: Memory>(memory: &M, sequence: usize) {
     }
 }
 
-/// Like [`prefetch_slot`], for a sequence of this lap of a ring with `ring` slots. It saves masking the
-/// index: near the end of the ring it prefetches memory after the ring, not the first slots of the next lap.
+/// Like [`prefetch_slot`], for a sequence in this lap of a ring with `ring` slots. This variant doesn't mask
+/// the index. Near the end of the ring, it therefore prefetches the memory after the ring instead of the
+/// first slots of the next lap.
 #[inline(always)]
 pub(super) fn prefetch_in_lap<E>(lap: Lap, sequence: Sequence, ring: usize) {
     if is_worth_it::<E>(ring) {
@@ -55,8 +56,8 @@ const fn events_ahead<E>() -> usize {
     }
 }
 
-/// In a small ring a stage may still read the slot. For large events the core prefetches the next lines by
-/// itself.
+/// Whether prefetching helps. It doesn't help in a small ring, where a stage may still be reading the slot.
+/// It doesn't help for large events either, because the CPU prefetches their following lines by itself.
 #[inline(always)]
 fn is_worth_it<E>(ring: usize) -> bool {
     let size = size_of::<E>();
@@ -81,8 +82,8 @@ pub(super) fn prefetch_batch<M: Memory>(memory: &M, first: usize, count: usize) 
             prefetch_slot(memory, first + event);
         }
     } else if first.wrapping_neg() & (events_per_line - 1) < count {
-        // Prefetch if a line begins within this batch, as short batches share lines. After a longer batch one
-        // line may be left out.
+        // Short batches share cache lines, so prefetch only if a line begins within this batch. After a
+        // longer batch, one line may not get prefetched.
         prefetch_slot(memory, first + count - 1);
     }
 }
@@ -91,8 +92,8 @@ pub(super) fn prefetch_batch<M: Memory>(memory: &M, first: usize, count: usize) 
 mod tests {
     use super::*;
 
-    /// True if one call per `events_per_line` events reaches every line, and none twice if events share lines
-    /// evenly.
+    /// True if one call per `events_per_line` events prefetches every cache line. If the events divide a line
+    /// evenly, no line may be prefetched twice.
     fn meets_every_line<E>() -> bool {
         let (size, events_per_line) = (size_of::<E>(), events_per_line::<E>());
         events_per_line.is_power_of_two()

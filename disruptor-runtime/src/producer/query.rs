@@ -26,7 +26,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         usize::try_from(self.published() - handled).unwrap_or(0)
     }
 
-    /// The number of free slots. A single producer can rely on it: the number only grows until it publishes.
+    /// The number of free slots. A single producer can rely on this number, because it can't decrease until
+    /// that producer publishes.
     #[must_use]
     pub fn free_slots(&self) -> usize {
         self.memory.ring().saturating_sub(self.backlog())
@@ -47,7 +48,8 @@ impl<Types: ProducerTypes> Producer<Types> {
 
     /// Every stage has handled all events before this sequence.
     fn handled(&self) -> Sequence {
-        // No cached progress is beyond the last claim, so this reads the stages' progress words again.
+        // No cached progress value exceeds the last claim, so polling at that position forces a reload of the
+        // stages' progress words.
         let all = self.memory.head().claimed();
         progress::count(self.cold.gates.clone().poll(&**self.memory, all, self.memory.ring()))
     }

@@ -5,8 +5,8 @@ use std::ptr::NonNull;
 
 use crate::sync::Arc;
 
-/// An [`Arc`] that points at the value, not at the reference counts before it. A loop that publishes then
-/// finds everything from one address, which stays in a register.
+/// An [`Arc`] that points at the value, not at the reference counts that precede it. A publishing loop can
+/// then reach all fields from one address, which stays in a register.
 pub(super) struct Shared<M>(NonNull<M>);
 
 // SAFETY: it does no more than an `Arc`, which is `Send` under the same bounds.

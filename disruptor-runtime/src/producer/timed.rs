@@ -15,9 +15,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Like [`publish`](Self::publish), but waits no longer than `limit`. With a `limit` of zero it checks
     /// once.
     ///
-    /// It waits using the pipeline's `producer_wait`; a strategy that sleeps may overshoot `limit` by one
-    /// sleep interval. With several producers it doesn't queue: producers that wait without a timeout, or
-    /// find room first, take precedence.
+    /// This method waits using the pipeline's `producer_wait`. A strategy that sleeps may overshoot `limit`
+    /// by one sleep interval. With several producers, this call has no place in the queue for slots.
+    /// Producers that wait without a timeout, or that find room first, take precedence.
     ///
     /// # Errors
     /// [`TimedPublishError::Timeout`] or [`TimedPublishError::Closed`]; `write` isn't called, and no sequence

@@ -1,4 +1,4 @@
-//! Room for a claim: taken at once, waited for, or refused.
+//! How a claim gets its slots: immediately, after a wait, or not at all.
 
 use std::mem::needs_drop;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 /// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns the claim or the
 /// error to return.
 ///
-/// This is a macro so that the fast path, where a claim is granted immediately, stays separate until its
-/// event is written. If a function returned a `Result`, the compiler would merge the paths and repeat, for
-/// each event, a test whose result it already knew.
+/// This is a macro so that the fast path, where a claim is granted immediately, stays a separate branch until
+/// the event is written. With a function that returns a `Result`, the compiler would merge the fast and slow
+/// paths. It would then test the result again for each event, although the outcome is already known.
 macro_rules! granted {
     ($producer:ident.$claim:ident($count:expr), |$slow:ident, $refused:ident| $otherwise:expr) => {
         match $crate::publication::Publication::$claim(
@@ -56,7 +56,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         }
     }
 
-    /// Waits until the stages have left the slots of a claim.
+    /// Waits until the stages have finished with the slots that a claim needs.
     #[cold]
     #[inline(never)]
     pub(super) fn wait_for_room(
@@ -85,14 +85,15 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 std::mem::forget(pending);
                 return Ok(claim);
             }
-            // With several producers, others may have made later claims. A claim therefore stays in place
-            // during a drain, which makes room for it. It is abandoned once the slowest of the last stages
-            // has ended; at that point later claims can't get room either.
+            // With several producers, other producers may have made later claims. A claim therefore stays
+            // pending during a drain, and the drain frees slots for it. The claim is abandoned once the
+            // slowest of the last stages has ended. At that point, later claims can't get room either.
             if word & (END | HALT) != 0 || is_halted(self.memory) || (closed && !Types::MULTI_PRODUCER) {
                 pending.give_up();
                 return Err(self.closed());
             }
-            // Once is enough: the claim doesn't move, nor do this thread's own stages while it waits here.
+            // Computing the timeout once is enough. The claim doesn't change, and this thread's own stages
+            // can't advance while the thread waits here.
             let timeout = timeout.get_or_insert_with(|| PollerTimeout::new(self.memory, must_pass));
             let left = timeout.left();
             if (polls == 0 && self_publish::refuses(self.memory, must_pass))
@@ -194,9 +195,10 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
 /// Raises the limit of a claimant that has room, as far as the gates allow. Returns false once the stream is
 /// closed.
 ///
-/// A single producer's limit ends with the claim's lap, which it uses to find its slots. A batch that wraps
-/// therefore takes this path, and so does the next claim. Nothing that may panic runs between this and the
-/// return to the producer, which must get the lap together with the limit.
+/// A single producer's limit never extends past the lap of the current claim, because the producer uses that
+/// lap to locate its slots. A batch that wraps around therefore takes this path, and so does the next claim.
+/// The producer must receive the lap and the limit together, so no code that may panic runs between this call
+/// and the return to the producer.
 fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: i64) -> bool {
     let ring = memory.ring() as i64;
     let mut limit = (progress::count(word) + ring).min(LAST);
@@ -210,7 +212,7 @@ fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: 
     granted
 }
 
-/// Wakes stages that have parked although the ring is full: they have missed the last events.
+/// Wakes stages that have parked although the ring is full. Such stages have missed the latest events.
 fn wake_if_parked<M: Memory>(memory: &M) {
     if !M::Head::MULTI_PRODUCER && memory.head().refuses_claims() {
         memory.published().notify();
@@ -236,13 +238,14 @@ pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
     }
 }
 
-/// True once the pipeline is halted. The gates' progress words also carry the halt flag, but a poller whose
-/// closure is running at that moment overwrites its word, and may never be polled again.
+/// True once the pipeline is halted. The gates' progress words also carry the halt flag, but that isn't
+/// reliable. A poller whose closure is running during the halt overwrites its word, and may never be polled
+/// again.
 fn is_halted<M: Memory>(memory: &M) -> bool {
     memory.cold().control.state() == State::Halted
 }
 
-/// Abandons a claim that will get no room: the pipeline ends before it.
+/// Abandons a claim that will never get room. The stream ends before that claim's first sequence.
 fn give_up<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     if M::Head::MULTI_PRODUCER && needs_drop::<M::Event>() {
         memory.cold().control.end.give_up(claim..claim + count as i64);
@@ -269,8 +272,8 @@ impl<M: Memory, G: Barrier<M>> Pending<'_, M, G> {
         (word, progress::count(word) > self.must_pass)
     }
 
-    /// Abandons the claim, because the stages have ended or are about to. If there is room by now, it becomes
-    /// a hole; if not, the pipeline ends before it.
+    /// Abandons the claim, because the stages have ended or are about to end. If the claim has room by now,
+    /// it becomes a hole. Otherwise the stream ends before the claim's first sequence.
     fn give_up(mut self) {
         let (_, room) = self.poll();
         self.settle(room);
@@ -295,8 +298,8 @@ impl<M: Memory, G: Barrier<M>> Drop for Pending<'_, M, G> {
         if !M::Head::MULTI_PRODUCER {
             return;
         }
-        // Later claims of other producers may get room as soon as the stages move on, and stages must be able
-        // to reach their events. So keep the claim, and sleep in a loop that runs no user code.
+        // Later claims of other producers may get room as soon as the stages advance, and the stages must be
+        // able to reach those events. So keep this claim, and sleep in a loop that runs no user code.
         let mut pause = UNDECLARED_PARK;
         loop {
             let (word, room) = self.poll();
@@ -309,5 +312,6 @@ impl<M: Memory, G: Barrier<M>> Drop for Pending<'_, M, G> {
     }
 }
 
-/// The maximum sleep of a claim whose producer's wait strategy has panicked.
+/// The maximum time to sleep between polls for a pending claim, after the producer's wait strategy has
+/// panicked.
 const MAX_SLEEP: Duration = Duration::from_millis(1);

@@ -1,4 +1,5 @@
-//! Placeholders for the async methods: without the feature `async`, the compiler's error names it.
+//! Placeholders for the async methods. Without the `async` feature, calling one gives a compiler error that
+//! names the feature.
 
 use super::{Producer, ProducerTypes};
 use crate::feature::FeatureAsync;

@@ -57,7 +57,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         let index = claim as usize & (self.memory.ring() - 1);
         // Zero-sized events are contiguous wherever the batch begins.
         if size_of::<Types::Event>() == 0 || index + count <= self.memory.ring() {
-            // Use the caller's `count`: if it is a constant, the length of the slice is one, too.
+            // Use the caller's `count`, so that the slice has a constant length whenever `count` is a
+            // constant.
             let whole = ptr::slice_from_raw_parts_mut(self.memory.slot(index), count);
             // SAFETY: the slots are claimed: until the commit only this thread touches them.
             write(unsafe { Batch::new(&mut *whole, &mut []) });
@@ -112,7 +113,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         count: usize,
     ) {
         memory.head().commit(claimant, claim, count);
-        // Stages that only doze are woken by the next claim of a single producer.
+        // With a single producer, dozing stages aren't woken here. The producer's next claim wakes them.
         if Types::MULTI_PRODUCER || (wait::some_block::<Types::FirstStages>() && memory.wakes()) {
             wait::wake::<Types::FirstStages>(memory.waiting(), memory.wakes(), || memory.published().wake());
         }
@@ -121,8 +122,8 @@ impl<Types: ProducerTypes> Producer<Types> {
 }
 
 impl<Types: ProducerTypes> Producer<Types> {
-    /// The slots of at most one ring of sequences: those up to the end of the ring, and those from its start.
-    /// The two slices don't overlap.
+    /// Returns the slots of a range of sequences that is no longer than the ring. The first slice has the
+    /// slots before the ring wraps around, and the second has the slots after. The two slices don't overlap.
     #[inline(always)]
     pub(super) fn slots(&self, first: Sequence, count: usize) -> (*mut [Types::Event], *mut [Types::Event]) {
         let ring = self.memory.ring();
@@ -135,8 +136,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     }
 }
 
-/// Marks the branch cold without outlining it. An outlined function would get the captures of `write` by
-/// address, and the loop around it would store them for each batch.
+/// Marks the branch as cold without moving it into a separate function. A separate function would receive the
+/// captures of `write` by address, so the surrounding loop would have to store them for each batch.
 #[cold]
 #[inline(always)]
 fn unlikely() {}

@@ -1,13 +1,14 @@
 //! Backoff that reduces contention between producers that claim at the same time.
 //!
 //! If all producers claim continuously, the cache lines of the counter, the stamps and the slots move from
-//! core to core for each event. A producer that backs off leaves the lines to another producer, which then
-//! claims many sequences in a row, so the lines move only once for the whole run.
+//! core to core for each event. When one producer backs off, another producer keeps those lines and claims
+//! many sequences in a row. The lines then move only once for that whole run of claims.
 //!
 //! If producers do other work between two events, the cache lines aren't a bottleneck, and a backoff only
-//! wastes time. A producer can tell the two cases apart by how many sequences are claimed while it backs off:
-//! whether that is more than would be possible if the line moved for each event. It backs off as long as that
-//! pays, and otherwise runs a trial from time to time. All producers run their trials at the same sequences,
+//! wastes time. To tell the two cases apart, a producer counts the sequences that other producers claim
+//! during its backoff. The backoff has paid off if they claimed more than would be possible with the cache
+//! line moving for each event. A producer keeps backing off as long as it pays off. Otherwise the producer
+//! tries backing off only during periodic trials. All producers run their trials at the same sequences,
 //! because if only one of three contending producers backs off, the other two still contend.
 
 use std::time::Duration;
@@ -15,10 +16,11 @@ use std::time::Duration;
 use crate::Sequence;
 use crate::sync::{Stopwatch, of_thread, spin_for};
 
-/// A producer that claims a multiple of this sequence backs off before its next claim, if others have claimed
-/// since its last one. Of 4 to 64, 8 was the best, or close to it (docs/operating/tuning.md).
+/// A producer that claims a multiple of this value backs off before its next claim, provided that other
+/// producers have claimed since its previous claim. Values from 4 to 64 were measured, and 8 was the best or
+/// nearly so (docs/operating/tuning.md).
 pub(super) const BACK_OFF_EVERY: Sequence = 8;
-/// Length of a back-off, in contended claims.
+/// The length of a backoff, as a multiple of the time that a contended claim takes.
 const BACK_OFF: u32 = 100;
 /// Length of a trial, in sequences. All producers try to back off during a trial.
 const TRIAL: Sequence = 1 << 12;
@@ -26,7 +28,7 @@ const TRIAL: Sequence = 1 << 12;
 const TRIAL_DISTANCE: Sequence = 1 << 20;
 /// The distance between trials early in the stream, while producers start one by one.
 const EARLY_TRIAL_DISTANCE: Sequence = 1 << 16;
-/// Highest score: after at most this many back-offs that don't pay, a producer stops backing off.
+/// The highest score. A producer stops backing off after at most this many backoffs that didn't pay off.
 const MAX_SCORE: u8 = 16;
 /// The maximum claim time that is taken into account. If a claim took longer, the thread was preempted.
 const MAX_CLAIM: Duration = Duration::from_nanos(400);
@@ -34,7 +36,7 @@ const MAX_CLAIM: Duration = Duration::from_nanos(400);
 /// What a thread knows about the claims of other producers.
 #[derive(Clone, Copy, Debug)]
 struct Contention {
-    /// Where the stream was when this thread last considered a back-off, and the time since then.
+    /// The stream's position when this thread last considered a backoff, and the time that has elapsed since.
     at: Sequence,
     watch: Stopwatch,
     /// How long a claim takes if its cache line comes from another core; zero if not known yet.
@@ -46,7 +48,8 @@ struct Contention {
 // No time passes in models, where all producers claim at once.
 of_thread!(CONTENTION: Contention = Contention::NONE);
 
-/// Claims, after a back-off if that seems to pay. `at` is where this producer last saw the stream.
+/// Makes a claim, and backs off first if that seems worthwhile. `at` is the stream position that this
+/// producer last saw.
 #[cold]
 #[inline(never)]
 pub(super) fn claim_with_back_off(at: Sequence, claim: impl FnOnce() -> Sequence) -> Sequence {
@@ -79,8 +82,8 @@ impl Contention {
         self.score > 0 || at % distance < TRIAL
     }
 
-    /// How long to back off at this sequence, if the last check was `time` ago. `None` if the stream is so
-    /// slow that the counter's cache line isn't moving all the time.
+    /// Returns how long to back off at this sequence, given that the last check was `time` ago. Returns
+    /// `None` if the stream is too slow to keep the counter's cache line contended.
     fn back_off_time(&mut self, at: Sequence, time: Duration) -> Option<Duration> {
         let events = u32::try_from(at - std::mem::replace(&mut self.at, at)).ok()?;
         (time < self.cost.saturating_mul(events) * 3 / 2).then(|| self.cost * BACK_OFF)

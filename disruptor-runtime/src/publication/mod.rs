@@ -17,15 +17,16 @@ use crate::lap::Lap;
 /// A producer's private state, beside the shared words.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
-    /// The next sequence to claim. With several producers: where this one's last claim ended, or where a
-    /// refused claim would have begun.
+    /// The next sequence to claim. With several producers, this is the end of this producer's last claim, or
+    /// the sequence at which a refused claim would have begun.
     pub(crate) next: Sequence,
     /// The first sequence that may not be claimed yet, as far as this producer knows.
     pub(crate) limit: Sequence,
     /// With several producers: whether to back off briefly before the next claim, if that pays. A `try_` call
     /// doesn't wait, and postpones the backoff.
     pub(crate) backs_off: bool,
-    /// With a single producer: the lap that contains everything it may claim, as far as it knows.
+    /// With a single producer: the lap that contains all sequences below the producer's known limit that it
+    /// hasn't claimed yet.
     pub(crate) lap: Lap,
 }
 
@@ -60,9 +61,9 @@ pub unsafe trait Publication: Send + Sync {
     where
         Self: Sized;
 
-    /// Takes over from producers whose process has died, and ends the claims that they haven't published. All
-    /// stages have left the slots below `left`. Calls `restore` for each sequence whose slot the producers
-    /// may have been writing. Call this before the next producer joins.
+    /// Takes over from producers whose process has died, and terminates their unpublished claims. All stages
+    /// have finished with the slots below `left`. Calls `restore` for each sequence whose slot the dead
+    /// producers may have been writing. Call this before the next producer joins.
     fn take_over(&self, left: Sequence, restore: &mut dyn FnMut(Sequence));
 
     /// Makes the stream begin at this sequence. Call this before any producer joins.
@@ -87,8 +88,8 @@ pub unsafe trait Publication: Send + Sync {
     /// closed.
     fn grant(&self, claimant: &mut Claimant, limit: Sequence) -> bool;
 
-    /// Like [`try_claim`](Self::try_claim), for a single producer that will publish the slots in parts. It
-    /// makes no claim in between, however long it takes to write them.
+    /// Like [`try_claim`](Self::try_claim), for a single producer that will publish the slots in parts. The
+    /// producer makes no further claim until it has published all parts, however long that takes.
     #[inline(always)]
     fn claim_ahead(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused> {
         self.try_claim(claimant, count)
@@ -100,8 +101,8 @@ pub unsafe trait Publication: Send + Sync {
         false
     }
 
-    /// Makes the next claim of a single producer take the slow path, which wakes the stages that have parked.
-    /// With several producers, each checks for parked stages after each publication instead.
+    /// Forces the next claim of a single producer onto the slow path, which wakes parked stages. With several
+    /// producers, each producer checks for parked stages after every publication instead.
     fn refuse_next_claim(&self) {}
 
     /// Abandons a claim for which there was no room before the stream closed.
@@ -113,11 +114,12 @@ pub unsafe trait Publication: Send + Sync {
     /// Ends a claim whose slots weren't written: no stage handles them.
     fn abort(&self, claim: Sequence, count: usize);
 
-    /// Returns the progress word for what is published from `next` on. The search covers `most` slots, but
-    /// what it finds may reach further.
+    /// Returns a progress word for the published events, starting at `next`. The search examines `most`
+    /// slots, but the result may extend beyond them.
     fn poll(&self, next: Sequence, most: usize) -> i64;
 
-    /// Like `poll`, for readers that found nothing. It also sees an end that came from outside.
+    /// Like `poll`, for a reader whose last poll found no events. This also detects that the stream was ended
+    /// from outside.
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64;
 
     /// True if this published sequence is a hole: claimed, aborted, and never to be handled.
@@ -135,9 +137,9 @@ pub unsafe trait Publication: Send + Sync {
     /// True once no claim can succeed any more.
     fn is_closed(&self) -> bool;
 
-    /// True if the next claim will be refused although there may be room: the stream is closed, or a stage
-    /// has parked. This reads a word that other producers don't write on the hot path, so it may become true
-    /// a moment later than [`is_closed`](Self::is_closed).
+    /// True if the next claim will be refused even if there is room, because the stream is closed or a stage
+    /// has parked. This reads a word that other producers don't write on the hot path. The result may
+    /// therefore become true slightly later than [`is_closed`](Self::is_closed).
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
         self.is_closed()
@@ -147,9 +149,9 @@ pub unsafe trait Publication: Send + Sync {
     /// room.
     fn claimable(&self) -> Sequence;
 
-    /// True if the claim of this sequence has ended, by [`commit`](Self::commit) or [`abort`](Self::abort),
-    /// or if the sequence lies before the first one of the stream. It must be the last sequence of its slot
-    /// below [`claimable`](Self::claimable).
+    /// True if the claim of this sequence has been finished by [`commit`](Self::commit) or
+    /// [`abort`](Self::abort), or if the sequence precedes the start of the stream. Among the sequences below
+    /// [`claimable`](Self::claimable), `sequence` must be the last one that maps to its slot.
     fn is_settled(&self, sequence: Sequence) -> bool;
 }
 

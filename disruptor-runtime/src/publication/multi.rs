@@ -186,8 +186,8 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn poll_slow(&self, next: Sequence, most: usize, _: bool) -> i64 {
-        // Acquire: pairs with `end` and `abandon`. Read these before the stamps: then a claim below the end
-        // is either stamped or still pending.
+        // Acquire: pairs with `end` and `abandon`. These words are read before the stamps, so that every
+        // claim below the end is either stamped or still pending.
         let ended = self.claimed.load(Ordering::Acquire) & END != 0;
         let last = self.ends.last.load(Ordering::Acquire).min(self.ends.abandoned.load(Ordering::Acquire));
         let word = self.poll(next, most);
@@ -222,8 +222,8 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
     }
 
     fn claimable(&self) -> Sequence {
-        // Until `end` has stored the last claim, this includes refused claims, which never end. The thread
-        // that closes the stream checks again after that.
+        // Until `end` has stored the last claim, this count includes refused claims, which are never
+        // committed or aborted. The thread that closes the stream checks again after that store.
         self.claimed()
     }
 
@@ -287,8 +287,8 @@ mod tests {
 
     /// disruptor-rs executes two locked instructions per event if there are several producers.
     ///
-    /// If this crate had that defect, a claim would have a second read-modify-write, or a publication would
-    /// have one.
+    /// This test checks that this crate doesn't have that defect: a claim must use one read-modify-write, and
+    /// a publication must use none.
     #[test]
     fn a_claim_takes_one_read_modify_write_and_a_publication_none() {
         // The source of a method's body.
@@ -307,8 +307,8 @@ mod tests {
         assert_eq!(["publish", "mark", "mark_many"].map(|method| locked(stamps, method)), [0; 3]);
     }
 
-    /// If refused claims stayed counted, 2⁶² of them, or a few for a large ring, would clear the flag that
-    /// refuses them.
+    /// If refused claims weren't rolled back, they would eventually overflow the count and clear the flag
+    /// that refuses them. That takes 2⁶² single claims, and far fewer large claims in a large ring.
     #[test]
     fn refused_claims_leave_the_count_unchanged() {
         let words = words();

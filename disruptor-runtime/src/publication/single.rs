@@ -11,11 +11,11 @@ use crate::lap::Lap;
 use crate::progress::{self, END, HALT};
 use crate::sync::{AtomicI64, Ordering};
 
-/// Sign bit of `limit`: no claim is below such a limit, so the next one takes the slow path. The bits of the
-/// count still say how far earlier claims may reach.
+/// The sign bit of `limit`. No sequence is below a negative limit, so the next claim takes the slow path. The
+/// count bits still record how far earlier claims may extend.
 const REFUSE: i64 = i64::MIN;
-/// Flags of `limit` once the stream is closed. If only `REFUSE` is set, a stage has parked, and the slow path
-/// of the next claim clears the flag and wakes it.
+/// The flags of `limit` once the stream is closed. If only `REFUSE` is set, a stage has parked. The slow path
+/// of the next claim then clears the flag and wakes that stage.
 const CLOSED: i64 = REFUSE | 1 << 62;
 
 /// Whether the stream is closed, according to its limit.
@@ -28,9 +28,9 @@ const fn is_closed(limit: i64) -> bool {
 pub struct Single {
     /// Everything below this is published. Written by the producer, and by a halt.
     cursor: CachePadded<AtomicI64>,
-    /// Everything below this may be claimed, and is within one lap of the ring. The producer has this cache
-    /// line to itself, so a comparison costs no more than with a private copy, and the very next claim sees a
-    /// close from outside.
+    /// Every sequence below this limit may be claimed, and is within one lap of the ring. Normally only the
+    /// producer accesses this cache line, so a comparison costs no more than with a private copy. If another
+    /// thread closes the stream, the very next claim sees the close.
     limit: CachePadded<AtomicI64>,
     /// Everything below this was claimed at once, to be published in parts.
     ahead: CachePadded<AtomicI64>,
@@ -47,8 +47,8 @@ impl Single {
         last < self.limit.load(Ordering::Relaxed)
     }
 
-    /// Returns why there is no room. It loads the limit again, so that a loop that publishes keeps no limit
-    /// in a register.
+    /// Returns why there is no room. This reloads the limit, so that a publishing loop doesn't have to keep
+    /// the limit in a register.
     #[cold]
     #[inline(never)]
     fn refused(&self) -> Refused {
@@ -150,9 +150,9 @@ unsafe impl Publication for Single {
     #[inline]
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64 {
         let word = Self::poll(self, next, most);
-        // The stream was closed from outside, and everything published before that is handled. Don't wait for
-        // the producer, which may be idle forever. If it is publishing right now, that event comes after the
-        // end.
+        // The stream was closed from outside, and every event published before the close has been handled.
+        // Don't wait for the producer, which may be idle forever. If the producer is publishing right now,
+        // its event falls after the end of the stream.
         if closing && progress::count(word) == next { word | END } else { word }
     }
 
@@ -168,9 +168,10 @@ unsafe impl Publication for Single {
 
     fn halt(&self) {
         Self::close(self);
-        // A producer that is publishing right now overwrites this flag: once, or once for each part that it
-        // has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by one batch, because the
-        // stages check the state before they idle, and before they handle the rest of a batch.
+        // A producer that is publishing right now overwrites this flag, either once or once for each part
+        // that it has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by only one batch,
+        // because the stages also check the pipeline's state before they idle, and before they handle the
+        // rest of a batch.
         self.cursor.fetch_or(HALT, Ordering::Release);
     }
 

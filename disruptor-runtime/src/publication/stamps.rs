@@ -1,5 +1,5 @@
-//! What several producers have published: each slot has a stamp that says in which lap of the ring it was
-//! published.
+//! Tracks which slots are published when there are several producers. Each slot has a stamp that records the
+//! lap of the ring in which the slot was published.
 //!
 //! | bits of a stamp | |
 //! |---|---|
@@ -8,9 +8,9 @@
 //! | 15, 16 | a hole, a stop |
 //! | 17 to 31 | the lap |
 //!
-//! A producer stamps the first slot of a batch, every sixteenth slot after it, and the last one; the others
-//! keep their old stamps. A reader that begins in the middle of a batch finds one of its stamps within the
-//! next fifteen slots.
+//! A producer stamps the first slot of a batch, every sixteenth slot after it, and the last slot. The other
+//! slots keep their old stamps. A reader that starts in the middle of a batch finds one of that batch's
+//! stamps within the next fifteen slots.
 
 use std::mem::MaybeUninit;
 use std::ops::Range;
@@ -97,7 +97,8 @@ impl<'a> Published<'a> {
         &self.0[sequence as usize & (self.0.len() - 1)]
     }
 
-    /// The stamp that says that this sequence is published, and nothing about others.
+    /// Returns the stamp that marks this sequence as published, and carries no information about other
+    /// sequences.
     #[inline(always)]
     fn plain_stamp(self, sequence: Sequence) -> u32 {
         let lap = sequence >> self.0.len().trailing_zeros();
@@ -141,7 +142,8 @@ impl<'a> Published<'a> {
         !self.plain_stamp(last) & ((FULL_LAP_EVERY - 2) << LAP_SHIFT) == 0
     }
 
-    /// Stamps the slot number `before` of the batch that begins at `claim` and has `others` more slots.
+    /// Stamps the slot at index `before` within a batch. The batch begins at `claim`, and has `others` slots
+    /// after its first.
     #[inline(always)]
     fn mark(self, claim: Sequence, others: i64, before: i64) {
         let (sequence, follow) = (claim + before, (others - before).min(MAX_LATER));
@@ -169,14 +171,16 @@ impl<'a> Published<'a> {
     /// Marks `count` slots as holes, which no stage handles.
     pub(super) fn mark_holes(self, claim: Sequence, count: usize) {
         for sequence in claim..claim + count as i64 {
-            // Release: pairs with the fence in `poll`: what was written comes before the slot's next owner.
+            // Release: pairs with the fence in `poll`, so that any writes to the slot happen before the
+            // slot's next owner accesses it.
             self.slot(sequence).store(self.plain_stamp(sequence) | HOLE, Ordering::Release);
         }
     }
 
-    /// Ends the claims of producers that have died. Returns the next sequence to claim, which follows the
-    /// last published one; unpublished slots before it become holes. Calls `restore` for each slot that the
-    /// producers may have been writing. Stages may be reading meanwhile. `claims` is at most one lap.
+    /// Terminates the claims of producers that have died. Returns the next sequence to claim, which follows
+    /// the last published sequence. Unpublished slots before that sequence become holes. Calls `restore` for
+    /// each slot that the dead producers may have been writing. Stages may be reading concurrently. `claims`
+    /// spans at most one lap.
     ///
     /// Returns `None` if it finds a stop flag, in which case no stage waits for a claim.
     pub(super) fn take_over(
@@ -190,8 +194,8 @@ impl<'a> Published<'a> {
         let settled = last.map_or(claims.start, |last| last + 1);
         let published =
             |from| Some(self.poll(from, settled)).filter(|word| word & HALT == 0).map(progress::count);
-        // A stage may have stopped in the middle of a batch, so the first search has no beginning to look
-        // for.
+        // A stage may have stopped in the middle of a batch, so the first search can't expect to start at the
+        // beginning of a batch.
         let mut next = published(claims.start)?;
         while next < settled {
             let begins_here = |sequence| {
@@ -199,7 +203,8 @@ impl<'a> Published<'a> {
                 made_for_it && i64::from(stamp >> EARLIER_SHIFT) & MAX_EARLIER == 0
             };
             let end = (next..settled).find(|sequence| begins_here(*sequence)).unwrap_or(settled);
-            // Backwards: readers wait for the first slot, and must not see the stamps after it.
+            // Iterates backwards, because readers wait for the first slot, and must not see the old stamps of
+            // the slots after it.
             for unfinished in (next..end).rev() {
                 // Restore first, so that the next producer restores the slot if this one dies here.
                 restore(unfinished);
@@ -214,9 +219,10 @@ impl<'a> Published<'a> {
     /// Makes every reader stop where it is.
     pub(super) fn stop(self) {
         for stamp in self.0 {
-            // Keeps the rest of the stamp, so that downstream stages still see a hole. A producer may
-            // overwrite it with its own stamp. Release: pairs with the fence in `poll`: a thread that this
-            // stops, directly or through a stage that saw it, sees the state that gives the reason.
+            // Preserves the other bits of the stamp, so that downstream stages still see a hole. A producer
+            // may overwrite the flag with its own stamp. Release: pairs with the fence in `poll`. A thread
+            // that is stopped by this flag, directly or through an upstream stage, also sees the state that
+            // holds the reason.
             stamp.fetch_or(STOP, Ordering::Release);
         }
     }
@@ -229,8 +235,8 @@ impl<'a> Published<'a> {
         made_for_it && stamp & HOLE != 0
     }
 
-    /// True if the sequence was published or aborted, even if a stop comes before it. No later sequence may
-    /// have been claimed in its slot.
+    /// True if the sequence was published or aborted, even if an earlier slot has a stop flag. The caller
+    /// must ensure that no later sequence has been claimed in the same slot.
     pub(super) fn is_settled(self, sequence: Sequence) -> bool {
         let settled = self.stamp(sequence).1 || self.batch_end_around(sequence).is_some();
         // Pairs with the Release of the stamp that was seen: the caller may drop the slot's event.
@@ -238,8 +244,8 @@ impl<'a> Published<'a> {
         settled
     }
 
-    /// Returns the progress word for what is published from `next` on. The search ends at `end`, but what it
-    /// finds may reach further.
+    /// Returns a progress word for the published events, starting at `next`. The search stops at `end`, but
+    /// the result may extend beyond `end`.
     #[inline(always)]
     pub(super) fn poll(self, next: Sequence, end: Sequence) -> i64 {
         let seen = self.scan_plain(next, end);
@@ -280,7 +286,7 @@ impl<'a> Published<'a> {
         seen
     }
 
-    /// Continues the search where no plain stamp says that the slot is published.
+    /// Continues the search at a slot that isn't marked as published by a plain stamp.
     #[cold]
     #[inline(never)]
     fn scan_slow(self, mut next: Sequence, end: Sequence) -> i64 {
@@ -315,9 +321,9 @@ impl<'a> Published<'a> {
             let (stamp, made_for_it) = self.stamp(next + ahead);
             if made_for_it {
                 let before = i64::from(stamp >> EARLIER_SHIFT) & MAX_EARLIER;
-                // If `next` is the first slot of the batch, only its own stamp counts, which is stored last.
-                // If a reader continued without it, that stamp could overwrite the stamp of the slot's next
-                // producer.
+                // If `next` is the first slot of the batch, the reader must wait for that slot's own stamp,
+                // which is stored last. If the reader continued without it, the slot could be reused, and the
+                // late stamp could overwrite the next producer's stamp.
                 return (before > ahead).then(|| next + ahead + 1 + (i64::from(stamp) & MAX_LATER));
             }
         }
@@ -402,8 +408,9 @@ mod tests {
         assert_eq!(published.poll(1500, 4096), 4096);
     }
 
-    /// A process dies while one of its producers publishes a batch, after each of the batch's stamps in turn.
-    /// Other claims before and after it are published, aborted or only written.
+    /// A process dies while one of its producers is publishing a batch. The test simulates the crash after
+    /// each of the batch's stamps in turn. Other claims before and after the batch are published, aborted, or
+    /// written but not published.
     #[test]
     fn claims_of_dead_producers_end_and_published_events_stay() {
         for (others, stamped) in [(0, 0), (2, 1), (40, 0), (40, 1), (40, 3)] {
@@ -431,9 +438,9 @@ mod tests {
         }
     }
 
-    /// A slot that lies in the middle of a batch in each lap keeps its stamp until that would match again.
-    /// The worst cases are batches that wrap around the end of the ring in a lap in which every slot is
-    /// stamped.
+    /// If a slot is in the middle of a batch in every lap, it keeps its old stamp. That stamp must be
+    /// replaced before the lap number wraps around and matches it again. The worst cases are batches that
+    /// wrap around the end of the ring during a lap in which every slot is stamped.
     #[test]
     fn stale_stamps_never_match_a_later_lap() {
         let all = i64::from(FULL_LAP_EVERY);
@@ -463,8 +470,8 @@ mod tests {
     }
 
     proptest! {
-        /// Producers claim in turn and publish in any order. Readers begin anywhere, and the slowest of them
-        /// makes room.
+        /// Producers claim one after another and publish in any order. Readers start at arbitrary positions,
+        /// and slots are freed when the slowest reader has passed them.
         #[test]
         fn readers_see_exactly_what_is_published(
             size in 0..7_u32,

@@ -1,5 +1,5 @@
-//! Rate-limits the reports about a stage's errors: the longer a burst of errors, the fewer of them are
-//! reported.
+//! Rate-limits the reports about a stage's errors. The longer a burst of errors lasts, the less often its
+//! errors are reported.
 
 use std::time::{Duration, Instant};
 
@@ -32,8 +32,8 @@ enum Kind {
 }
 
 impl Bursts {
-    /// Counts an error for which events are skipped. If it must be reported, returns how many events were
-    /// skipped since the last report.
+    /// Counts an error that causes events to be skipped. If the error must be reported, returns how many
+    /// events were skipped since the last report.
     pub(super) fn skipped(&self, stage: &'static str, events: usize) -> Option<u64> {
         self.count(stage, Kind::Skipped, events as u64, Instant::now())
     }

@@ -79,8 +79,8 @@ impl Content {
 }
 
 impl Message {
-    /// Sends the message to the pipeline's subscriber, or to the global one if the pipeline has none any
-    /// more.
+    /// Sends the message to the pipeline's subscriber, or to the global subscriber if the pipeline's
+    /// subscriber no longer exists.
     pub(super) fn deliver(&self) {
         self.with_subscriber(|| self.emit());
     }

@@ -1,8 +1,9 @@
 //! What a pipeline reports to `tracing`. Without the feature `tracing`, all of this compiles to nothing.
 //!
 //! Stages and producers never call the subscriber themselves, because the logger may itself be a pipeline. A
-//! publishing thread could then hold the subscriber's lock while it waits for a stage. They therefore only
-//! queue a message, and a separate thread, which nobody waits for, delivers it.
+//! publishing thread could then hold the subscriber's lock while it waits for a stage. Instead, stages and
+//! producers only queue a message. A separate thread delivers the message, and they never wait for that
+//! thread.
 
 #[cfg(feature = "tracing")]
 mod bursts;
@@ -45,11 +46,11 @@ pub(crate) enum Report<'a> {
     Ended,
 }
 
-/// True if a count has reached another power of two. Reporting only at those points covers the first
-/// occurrence, and later ones less and less often.
+/// True if a count has reached another power of two. If reports are sent only at powers of two, the first
+/// occurrence is always reported, and later occurrences are reported less and less often.
 ///
-/// This also breaks feedback loops. If a log line fails, the report about it is another log line that may
-/// fail, but there are always fewer reports than failures.
+/// This also breaks feedback loops. If a log line fails, the report of that failure is another log line,
+/// which may fail too. The loop ends because there are always fewer reports than failures.
 pub(crate) fn has_doubled(before: u64, after: u64) -> bool {
     before.checked_ilog2() != after.checked_ilog2()
 }

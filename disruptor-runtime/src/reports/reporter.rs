@@ -82,8 +82,8 @@ fn deliver_all() {
             continue;
         };
         let lost = std::mem::take(&mut queue.lost);
-        // The subscriber runs without the lock. It may wait for a publishing thread, which may wait for this
-        // lock.
+        // The subscriber is called without holding the lock. The subscriber may wait for a publishing thread,
+        // and that thread may be waiting for this lock.
         drop(queue);
         message.deliver();
         if lost > 0 {
