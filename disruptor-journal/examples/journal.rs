@@ -27,7 +27,7 @@ fn main() -> ExitCode {
     match result.and_then(|is_whole| out.flush().map(|()| is_whole)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        // The reader has seen enough: `journal dump … | head`.
+        // The reader has closed the pipe, as in `journal dump … | head`.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("journal: {error}");

@@ -1,6 +1,5 @@
-//! A growable buffer that is backed by huge pages once it is large. A direct write from it consists of few
-//! memory segments, whereas with 4 KiB pages the kernel looks up each page and passes it to the disk
-//! separately.
+//! A growable buffer that is backed by huge pages once it is large. Huge pages make direct writes cheaper:
+//! with 4 KiB pages, the kernel looks up each page and passes it to the disk separately.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -37,7 +36,7 @@ impl Buffer {
         // Allocate one extra huge page, so that the buffer can start at a huge page boundary.
         let bytes = capacity.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let Ok(memory) = MmapMut::map_anon(bytes) else { refused(bytes) };
-        // Only advice: without it the pages are smaller.
+        // This is only a hint. If it fails, the buffer uses normal pages.
         #[cfg(target_os = "linux")]
         let _ = memory.advise(memmap2::Advice::HugePage);
         let base = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES;
@@ -46,7 +45,7 @@ impl Buffer {
         Self { memory, base, limit, end: base }
     }
 
-    /// This many zeroes, which take no memory until they are written.
+    /// Creates a buffer of `length` zeroes, which take no memory until they are written.
     pub(crate) fn zeroes(length: usize) -> Self {
         let buffer = Self::with_capacity(length);
         Self { end: buffer.base + length, ..buffer }

@@ -10,8 +10,8 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An I/O operation failed. A journal that was being written rejects all further operations: nobody can
-    /// know what a failed write or sync has left on the disk, and a retry would hide the loss.
+    /// An I/O operation failed. If the journal was being written, it rejects all further operations. The
+    /// state of the disk is unknown after a failed write or sync, and a retry would hide any data loss.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
         /// The operation.
@@ -182,8 +182,8 @@ pub struct Damage {
     pub expected: String,
     /// What is there.
     pub found: String,
-    /// The file and offset of a later intact frame that proves the damage, because it was written after the
-    /// missing part was durable.
+    /// The file and offset of a later, intact frame. That frame was written after the missing data became
+    /// durable, which proves that the journal is damaged.
     pub survivor: Option<(PathBuf, u64)>,
 }
 

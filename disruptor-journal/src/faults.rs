@@ -4,8 +4,8 @@
 //! - `JOURNAL_FAULTS=record:FILE` writes the name of each step to a file, one per line;
 //! - `JOURNAL_FAULTS=kill:STEP:n` kills the process with SIGKILL the nth time that it reaches the step.
 //!
-//! In the test's own process, [`fail`] makes a step fail, and [`disk`] simulates a disk that loses what a
-//! failed sync loses.
+//! In the test's own process, [`fail`] makes a step fail, and [`disk`] simulates a disk that loses data when
+//! a sync fails.
 
 mod disk;
 
@@ -59,8 +59,8 @@ pub fn counted() -> HashMap<String, u64> {
     lock(&REACHED).clone().unwrap_or_default()
 }
 
-/// True if a fault is set for this step. Its caller then does half of the work first, so that tests see an
-/// interrupted step.
+/// True if a fault is set for this step. If so, the caller does half of the work before the fault, so that
+/// tests see an interrupted step.
 pub(crate) fn is_armed(path: &Path, what: &'static str, when: &'static str) -> bool {
     let step = format!("{what}.{when}");
     matches!(environment(), Environment::Kill { step: armed, .. } if *armed == step)
@@ -70,7 +70,7 @@ pub(crate) fn is_armed(path: &Path, what: &'static str, when: &'static str) -> b
 /// Applies the fault that is set for this step, if any.
 pub(crate) fn reached(path: &Path, what: &'static str, when: &'static str) -> io::Result<()> {
     let step = format!("{what}.{when}");
-    // Tests of whole programs set their faults there.
+    // End-to-end tests inject their faults through `disruptor_crash`.
     disruptor_crash::point(&step);
     match environment() {
         Environment::Nothing => {}

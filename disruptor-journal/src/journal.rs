@@ -117,8 +117,9 @@ impl Journal {
     /// Prepares to replay the events from this sequence on into the pipeline that has this journal as its
     /// first stage.
     ///
-    /// The journal recognises these events when they reach its stage: it doesn't write them again, and
-    /// appends new events after the last of them. If the pipeline uses a shared ring, the ring must be new.
+    /// The journal recognises the replayed events when they reach its stage, and doesn't write them again.
+    /// New events are appended after the last replayed event. If the pipeline uses a shared ring, the ring
+    /// must be new.
     ///
     /// 1. Open the journal, and load a snapshot if there is one.
     /// 2. `let mut replay = journal.resume(sequence)?;`
@@ -138,7 +139,8 @@ impl Journal {
         Ok(replay)
     }
 
-    /// Reads the events that the journal had when it was opened. Retention keeps them meanwhile.
+    /// Reads the events that the journal had when it was opened. Retention keeps these events until the
+    /// replay ends.
     fn replay(&self, from: Sequence) -> Result<Replay, Error> {
         Replay::new(&self.history, from, self.opened, Some(Arc::clone(self.writer.shared())))
     }
@@ -147,8 +149,8 @@ impl Journal {
     /// is being written. Call it between batches, about ten times per retention period. As a stage, the
     /// journal calls it on each timeout of its wait strategy.
     ///
-    /// Only whole segments are removed, so this starts a new segment once the current one has had events for
-    /// a quarter of the age.
+    /// Retention removes only whole segments. This method therefore starts a new segment once the current
+    /// segment has held events for a quarter of the retention period.
     ///
     /// # Errors
     /// [`Error::Io`] if the journal can't be written. It rejects all operations after that.
@@ -232,8 +234,8 @@ impl Journal {
         self.failed.get_or_insert_with(|| error.to_string());
         self.writer.discard();
         if matches!(error, Error::Encode { .. } | Error::TooLarge { .. } | Error::EndMissed { .. }) {
-            // This is not a disk error, so the disk should still accept a write. If it doesn't, the next
-            // start finds some of the batch's events.
+            // This is not a disk error, so removing the batch's written part should succeed. If it fails, the
+            // journal will contain some of the batch's events at the next start.
             let _ = self.writer.take_back();
         }
         error
@@ -282,13 +284,14 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }
-    // Without a sync for each batch, direct writes and zero-filled segments gain nothing.
+    // Direct writes and zero-filled segments only help when every batch is synced.
     let (filled, direct) = (options.sync != SyncPolicy::None, options.sync == SyncPolicy::Batch);
     let largest = options.segment_size;
     let mut factory = SegmentFactory { directory: directory.clone(), journal: 0, largest, filled, direct };
     let mut begun = None;
     let mut survey = if Listing::of(directory)?.segments.is_empty() {
-        // Whoever created the directory may not have synced its entry. Ignored if we lack the permission.
+        // The directory's creator may not have synced the parent directory. Ignore errors, because we may
+        // lack permission to sync it.
         let _ = sync_parent(directory.path());
         factory.journal = random();
         let segment = begun.insert(factory.first(options.first_sequence)?);
@@ -373,7 +376,7 @@ fn sync_parent(directory: &Path) -> Result<(), Error> {
 fn cut(survey: &Survey, directory: &Directory, factory: &SegmentFactory) -> Result<Option<Segment>, Error> {
     let last = survey.segments.last().expect("a survey has a segment");
     let keeps_first = survey.torn.as_ref().is_none_or(|torn| torn.segments == 0);
-    // Last segment first, so that a crash in between leaves no gap.
+    // Remove the last segment first, so that a crash during this loop leaves no gap.
     for (place, beyond) in survey.beyond.iter().enumerate().rev() {
         if place > 0 || !keeps_first || !beyond.is_blank {
             storage::rename(&beyond.path, &Name::Spare(beyond.head.id).within(directory), "spare")?;

@@ -32,8 +32,8 @@ impl WriterLock {
 
 impl Drop for WriterLock {
     fn drop(&mut self) {
-        // Closing isn't enough: a child process that another thread is spawning has a copy of the descriptor
-        // until it calls `exec`, and the lock lasts as long as any copy (`flock(2)`).
+        // Closing the file isn't enough. If another thread is spawning a child process, the child has a copy
+        // of the descriptor until it calls `exec`. The lock is held as long as any copy is open (`flock(2)`).
         if process::id() == self.process {
             let _ = self.file.unlock();
         }

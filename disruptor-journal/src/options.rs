@@ -8,31 +8,32 @@ use crate::error::Error;
 use crate::format::{frame, segment};
 use crate::retention::Retention;
 
-/// When events become durable, and so what a downstream stage can rely on.
+/// Decides when events become durable, and therefore what downstream stages can rely on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncPolicy {
-    /// At the end of each batch, with one `fdatasync`. Downstream stages see only events that will survive a
-    /// power failure. Batches grow while the disk is busy, which keeps throughput up.
+    /// Syncs at the end of each batch, with one `fdatasync`. Downstream stages see only events that will
+    /// survive a power failure. Batches grow while the disk is busy, which keeps throughput up.
     #[default]
     Batch,
-    /// At this interval, on the journal's own thread; the stage does not wait. A crash of the process loses
-    /// nothing. A power failure loses at most the events of one interval and one sync, and leaves no gap.
+    /// Syncs at this interval on the journal's background thread, so the stage does not wait. A process crash
+    /// loses nothing. A power failure loses at most the events written during one interval plus the duration
+    /// of one sync, and leaves no gap.
     Interval(Duration),
-    /// When the kernel chooses, when a segment is full, and when the journal is closed. A crash of the
-    /// process loses nothing. A power failure may lose any number of the most recent events, but leaves no
-    /// gap.
+    /// Syncs only when a segment is full and when the journal is closed. Otherwise the kernel decides when to
+    /// flush. A process crash loses nothing. A power failure may lose any number of the most recent events,
+    /// but leaves no gap.
     None,
 }
 
 /// How much of a journal is read when it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Check {
-    /// All of it, so that any damage is found before anything is written.
+    /// Reads the whole journal, so that any damage is found before anything is written.
     #[default]
     All,
-    /// The heads of all segments, and the last segments, starting from a point before which everything was
-    /// durable. Use it for journals that are too large to read at each start. `verify` or a replay finds
-    /// damage elsewhere.
+    /// Reads the head of every segment, but the frames of only the last segments. It starts at a point before
+    /// which all data was durable. Use this for journals that are too large to read at each start. Damage in
+    /// older segments is found only by `verify` or a replay.
     Tail,
 }
 

@@ -48,7 +48,7 @@ fn events_survive_segment_changes_and_reopening() {
     }
 }
 
-/// The large batches go through more segments than the journal keeps.
+/// Each large batch spans more segments than retention keeps.
 #[test]
 fn segments_are_reused_only_after_their_batch_has_ended() {
     let scratch = scratch_on_disk();
@@ -71,8 +71,8 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
     assert_eq!(read(scratch.path()).expect("whole"), events(first..written));
 }
 
-/// The first segment of such a batch also has durable events. It must stay until the batch is durable,
-/// however many segments follow.
+/// The first segment of an unfinished batch also holds durable events. Retention must keep that segment until
+/// the batch is durable, no matter how many segments follow.
 #[test]
 fn retention_keeps_the_segments_of_a_batch_that_is_not_durable() {
     let scratch = scratch_on_disk();
@@ -82,7 +82,7 @@ fn retention_keeps_the_segments_of_a_batch_that_is_not_durable() {
     faults::fail(scratch.path(), "frame.sync.before", 0, EIO);
     append(&mut journal, 50..2500).expect_err("it cannot be synced");
     faults::mend(scratch.path());
-    // The journal's own thread has then finished its work.
+    // Dropping the journal waits for its background thread to finish.
     drop(journal);
     assert!(segments(scratch.path()).len() > 5);
     let reader = Reader::open(scratch.path()).expect("whole");
@@ -143,7 +143,7 @@ fn a_second_pipeline_can_use_the_journal_after_an_incomplete_batch() {
         }
         Handler::<Vec<u8>>::on_start(&mut journal);
         assert_eq!(journal.next_sequence(), 50);
-        // The second batch is shorter, and nothing of the first may remain after it.
+        // The second batch is shorter than the first. No data from the first batch may remain after it.
         for (sequence, is_last) in [(50, false), (51, true)] {
             journal.on_event(&event(sequence), sequence - 50, is_last).expect("appended");
         }
@@ -159,15 +159,15 @@ fn a_second_pipeline_can_use_the_journal_after_an_incomplete_batch() {
     }
 }
 
-/// After a retry the same events are redelivered and must not be written again. The end of the batch makes
-/// them durable, whenever it arrives.
+/// After a retry, the same events are redelivered and must not be written again. They become durable when the
+/// batch finally ends.
 #[test]
 fn a_retried_batch_is_written_once() {
     const BATCH: u64 = 2000;
     for (number, flaky) in (0..2 * BATCH as Sequence).step_by(61).chain([BATCH as Sequence - 1]).enumerate() {
         let scratch = scratch_on_disk();
-        // Alternates between pieces of one frame and pieces of many frames, of which the segment has room for
-        // some.
+        // Alternate between single-frame pieces and multi-frame pieces, which may only partly fit into the
+        // segment.
         let piece = [1, 3000][number % 2];
         let journal = small().frame_size(200).piece_size(piece).open(scratch.path()).expect("opened");
         let handlers = All((journal, FailsOnce(Some(flaky))));
@@ -241,8 +241,8 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     files.map(|path| (path.file_name().expect("a name").into(), fs::read(&path).expect("there"))).collect()
 }
 
-/// The pieces of a batch cover two segments and can reach the disk in any order, so any subset of their pages
-/// can be there after a crash.
+/// The pieces of a batch span two segments and can reach the disk in any order. After a crash, any subset of
+/// their pages may be on disk.
 #[test]
 fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
     const PAGE: usize = 4096;
@@ -340,7 +340,7 @@ fn a_journal_can_be_read_while_it_is_written() {
             let events =
                 match Reader::open(&directory).and_then(|reader| reader.replay(reader.first_sequence())) {
                     Ok(replay) => replay,
-                    // Retention has removed the event since.
+                    // Retention has removed the event in the meantime.
                     Err(Error::Gone { .. } | Error::Io { .. }) => continue,
                     Err(error) => panic!("never damaged: {error}"),
                 };

@@ -66,8 +66,8 @@ fn every_failing_disk_operation_is_an_error_and_loses_no_durable_event() {
     }
 }
 
-/// Leaves a journal with 30 durable events, followed by events whose sync has failed: those are readable from
-/// the files, but aren't on the disk.
+/// Creates a journal with 30 durable events, followed by events whose sync has failed. The later events can
+/// be read from the files, but aren't on the disk.
 fn fail_a_sync(directory: &Path, sync: SyncPolicy) {
     faults::disk(directory);
     let mut journal = small().sync(sync).open(directory).expect("opened");
@@ -113,7 +113,7 @@ fn a_journal_reopened_after_a_failed_sync_keeps_all_durable_events() {
         fail_a_sync(scratch.path(), sync);
         let journal = small().sync(sync).open(scratch.path()).expect("opened");
         let durable = journal.durable();
-        // Its threads must end, or they would continue writing after the restart.
+        // Stop the journal's threads, or they would continue writing after the simulated reboot.
         journal.abandon();
         faults::restart(scratch.path());
         assert_eq!(read(scratch.path()).expect("whole"), events(0..durable), "{sync:?}");

@@ -1,5 +1,5 @@
-//! Segments that are written while the journal's own thread still fills them with zeroes, and disks that
-//! become full during that.
+//! Tests writing to segments that the background thread is still zeroing, and running out of disk space
+//! during zeroing.
 
 mod common;
 
@@ -64,8 +64,8 @@ fn the_next_writer_fills_an_unfilled_segment() {
 
 #[test]
 fn a_disk_that_fills_up_while_a_segment_is_filled_fails_the_write_that_needs_it() {
-    // The fault comes after one or two pieces of the segment of 8 MiB or of the one of 16 MiB. The segments
-    // before the first have 78 events, those before the second 161.
+    // The fault occurs after one or two pieces of the 8 MiB segment or the 16 MiB segment. There are 78
+    // events before the 8 MiB segment, and 161 before the 16 MiB segment.
     for (step, passes) in
         [("zeroes.write.before", 188), ("zeroes.write.half", 188), ("zeroes.sync.before", 1)]
     {

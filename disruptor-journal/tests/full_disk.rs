@@ -43,7 +43,7 @@ fn a_full_file_system_loses_no_durable_event() {
         return;
     };
     let directory = disk.0.join("day");
-    // There is room for the smaller segments and for half of a segment of the full size.
+    // The disk has space for the smaller segments, plus half of a full-size segment.
     let mut journal = options().open(&directory).expect("it has room");
     let error = append(&mut journal, 1_000).expect_err("it is full");
     let acknowledged = journal.durable();
@@ -52,7 +52,8 @@ fn a_full_file_system_loses_no_durable_event() {
     assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))));
     drop(journal);
     assert_eq!(read(&directory), acknowledged, "what was durable can be read");
-    // The full journal can be opened to read, and to write if there is room. With more room it continues.
+    // On a full disk, the journal can still be opened for reading. Opening it for writing needs free space.
+    // After the disk is enlarged, writing continues.
     drop(options().open(&directory).map_err(|error| assert!(matches!(error, Error::Io { .. }), "{error}")));
     disk.resize(80 << 20);
     let mut journal = options().open(&directory).expect("opened");

@@ -1,9 +1,11 @@
-//! Kills a process at every step that touches the disk. What it acknowledged as durable must be there exactly
-//! once and in order, and nothing that was never published.
+//! Kills a process at every step that touches the disk. Every event that the process acknowledged as durable
+//! must be in the journal exactly once and in order. The journal must not contain any event that was never
+//! published.
 //!
-//! The test starts itself as a child that does a fixed piece of work and acknowledges on standard output. A
-//! first run records the steps and how often each is reached; then a child is killed at each (step, pass).
-//! The parent knows from the child's output what must be there.
+//! The test runs its own binary as a child, which performs a fixed workload and prints acknowledgements to
+//! standard output. A first run counts how often each step is reached. Then, for every occurrence of every
+//! step, a new child is killed at that point. The child's output tells the parent which events the journal
+//! must contain.
 
 mod common;
 
@@ -32,8 +34,8 @@ fn acknowledge(durable: Sequence) {
     writeln!(out, "durable {durable}").and_then(|()| out.flush()).expect("the parent listens");
 }
 
-/// The child's work: batches over several segments, snapshots that release segments, a second opening, and a
-/// cut. It does nothing unless a parent has started it.
+/// The child's workload. It writes batches across several segments, takes snapshots that release segments,
+/// reopens the journal, and truncates it. It does nothing unless a parent test has started it.
 #[test]
 fn child() {
     let Ok(directory) = env::var(DIRECTORY) else { return };
@@ -71,11 +73,12 @@ fn child() {
             std::mem::forget(journal);
         }
     }
-    // Reports the cut before it begins, because from now on the journal may end at either place.
+    // Report the truncation before starting it, because from now on the journal may have either the old or
+    // the new end.
     let mut out = std::io::stdout().lock();
     writeln!(out, "cutting {}", written - 3).and_then(|()| out.flush()).expect("the parent listens");
     drop(out);
-    // The leaked journal still holds its lock in this process, so the cut works on a copy.
+    // The leaked journal still holds its lock in this process, so truncate a copy.
     let copied = directory.join("copied");
     common::copy(directory, &copied);
     tools::Truncation::plan(&copied, Some(written - 3)).expect("planned").apply().expect("cut");
@@ -127,7 +130,7 @@ fn record_steps() -> BTreeMap<String, u64> {
     steps
 }
 
-/// Returns the passes at which a child is killed: all, or a hundred if there are more.
+/// Returns the occurrences of a step at which a child is killed, up to a maximum of 100.
 fn passes(count: u64) -> impl Iterator<Item = u64> {
     (1..=count).step_by(count.div_ceil(100) as usize)
 }
@@ -187,10 +190,10 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
             let directory = scratch.path().join("day");
             let ran = run(&directory, &format!("kill:{step}:{pass}"));
             let what = format!("{step}, pass {pass} of {count}");
-            // The journal's own thread reaches a step more or less often depending on its timing, so the last
-            // passes may be missing.
+            // How often the background thread reaches a step depends on timing, so this run may not reach the
+            // last occurrences.
             if ran.signal.is_none() && pass > 1 {
-                // Readers make this sync, once for each poll of a waiting child, so any count is valid.
+                // Readers perform this sync every time a waiting child polls, so any count is valid.
                 missed += u64::from(!step.starts_with("doubtful."));
                 continue;
             }
@@ -203,11 +206,11 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
     assert!(killed >= 300 && missed * 20 < killed, "{killed} kills, {missed} missed");
 }
 
-/// Opens what a killed child has left, and compares it with what it acknowledged.
+/// Opens the journal of a killed child, and compares its events with the child's acknowledgements.
 fn check(directory: &Path, ran: &ChildRun, what: &str) {
     let journal = small().open(directory).unwrap_or_else(|error| panic!("{what}: {error}"));
     let next = journal.next_sequence();
-    // Beyond the acknowledged events there is at most the batch that was being written.
+    // After the acknowledged events, the journal may contain only the batch that was being written.
     assert!(
         (ran.durable..=ran.durable + MOST).contains(&next),
         "{what}: {next}, and {} was durable",
@@ -238,7 +241,7 @@ fn check(directory: &Path, ran: &ChildRun, what: &str) {
     }
 }
 
-/// Checks an interrupted cut: it has happened or not, and can be repeated.
+/// Checks that an interrupted truncation either took effect or didn't, and that it can be repeated.
 fn check_cut(copied: &Path, to: Sequence, what: &str) {
     if disruptor_journal::tools::list(copied, |_| {}).is_err() {
         // The child was killed while it made the copy.

@@ -1,8 +1,8 @@
-//! Disks that reject writes for a while. File systems handle that in different ways, and what reads return
-//! afterwards can differ from what is on the disk.
+//! Tests disks that temporarily reject writes. File systems handle this in different ways, and later reads
+//! may return data that isn't on the disk.
 //!
-//! `ci/lost-writes` runs this. Each disk is a file in a small `tmpfs`, which at first has no room for what
-//! the file system writes to it, and is enlarged later.
+//! `ci/lost-writes` runs this test. Each disk is a file in a small `tmpfs`. At first the `tmpfs` is too small
+//! for the file system's writes, and later it is enlarged.
 
 use std::env;
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ enum Opener {
     AnotherProcess,
 }
 
-/// Returns 64 KiB that can't be compressed, or as much as a segment holds for the first event.
+/// Returns an incompressible event of 64 KiB. The first event is larger, and fills a segment.
 fn event(sequence: i64) -> Vec<u8> {
     if sequence == 0 {
         return vec![1; SEGMENT as usize - 5000];
@@ -83,7 +83,7 @@ fn reopen_and_append(directory: &Path, sync: SyncPolicy) -> Result<i64, Error> {
     Ok(next + 10)
 }
 
-/// Writes until the disk refuses. Returns the number of events that were durable then.
+/// Writes until the disk rejects a write. Returns the number of events that were durable at that point.
 fn write_until_refused(directory: &Path, sync: SyncPolicy) -> i64 {
     let mut journal = open(directory, sync).expect("opened");
     for sequence in journal.next_sequence()..journal.next_sequence() + EVENTS {
@@ -111,7 +111,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // This must not panic during a panic. Anything still mounted goes with the mount namespace of
+        // This must not panic during unwinding. Any remaining mounts disappear with the mount namespace of
         // `ci/lost-writes`.
         let _ = Command::new("umount").arg(&self.0).status();
     }
@@ -128,7 +128,8 @@ fn run(command: &mut Command) -> String {
 struct Disk {
     /// The mount options of the file system.
     options: &'static str,
-    /// The first field to be dropped, because the `tmpfs` below it must be unmounted later.
+    /// This field must be dropped first, so that the file system is unmounted before the `tmpfs` that backs
+    /// it.
     mounted: Option<Mounted>,
     below: Mounted,
 }
@@ -149,10 +150,10 @@ impl Disk {
         self.below.0.join("mounted/day")
     }
 
-    /// Mounts the file system again, so that nothing of it is left in memory.
+    /// Remounts the file system, which drops its cached data.
     ///
-    /// `most` is the size in KiB of the largest write to the disk. The loop driver doesn't report a write
-    /// that is only half done, so while there is no room the disk gets single pages.
+    /// `most` is the maximum size of a disk write, in KiB. The loop driver doesn't report partial writes, so
+    /// writes are limited to single pages while the disk is full.
     fn restart(&mut self, most: Option<&str>) {
         self.mounted = None;
         let image = self.below.0.join("disk");
@@ -179,9 +180,9 @@ impl Disk {
     }
 }
 
-/// Makes a journal fail on a disk with only `left` bytes of room, opens it again, and restarts the machine.
-/// All events that were reported as durable must be there. Returns false if the file system couldn't write
-/// its own data and gave up, so that nothing was opened.
+/// Makes a journal fail on a disk with only `left` free bytes, reopens the journal, and simulates a reboot.
+/// Every event that was reported as durable must survive. Returns false if the journal couldn't be reopened
+/// because the file system failed to write its own metadata.
 fn check(
     (kind, make, options): (&str, &str, &'static str),
     sync: SyncPolicy,
@@ -193,10 +194,10 @@ fn check(
     let mut disk = Disk::new(scratch.path(), make, options);
     let directory = disk.directory();
     let mut journal = open(&directory, sync).expect("opened");
-    // The first event fills a segment, so that the disk fails in the next one, which also has the largest
-    // size.
+    // The first event fills a segment. The disk therefore fails in the next segment, which also has the
+    // maximum size.
     (0..2).for_each(|sequence| journal.append(&event(sequence), true).expect("there is room"));
-    // New segments are filled with zeroes, for which there will be no room.
+    // New segments are filled with zeroes, and the disk won't have space for that.
     let begun = Instant::now();
     while tools::list(&directory, |_| {}).expect("whole").ahead == 0 {
         assert!(begun.elapsed() < Duration::from_secs(300), "hung: {what}: the next segment is not made");
@@ -248,11 +249,12 @@ fn events_that_a_disk_refused_never_count_as_durable() {
         for (other, sync) in POLICIES.into_iter().enumerate() {
             for next in [Opener::Reader, [Opener::SameProcess, Opener::AnotherProcess][(number + other) % 2]]
             {
-                // The amount of room decides whether the journal's writes fail or the file system's own.
+                // The amount of free space decides which writes fail: the journal's, or the file system's
+                // internal writes.
                 let is_opened = (0..8).any(|more| check(kind, sync, next, 8 * MIB + more * (20 << 10)));
                 if !is_opened && (kind.0, sync, next) == ("ext4", SyncPolicy::None, Opener::Reader) {
-                    // Linux 7.3 refuses to read what it couldn't write. `check` has read it after a new
-                    // mount.
+                    // Linux 7.3 refuses to read data that it failed to write. `check` has read the journal
+                    // after a remount.
                     println!("ext4 without syncs was read only after a new mount");
                     continue;
                 }
@@ -262,7 +264,7 @@ fn events_that_a_disk_refused_never_count_as_durable() {
     }
 }
 
-/// The process of a writer that fails.
+/// The child process, which runs a writer until it fails.
 #[test]
 #[ignore = "started by the other test"]
 fn child() {

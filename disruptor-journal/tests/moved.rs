@@ -12,8 +12,8 @@ use common::{append, events, read, segments, small};
 use disruptor_journal::{Follow, Reader, Retention, tools};
 use testkit::until;
 
-/// Opens a journal by the path `given`, calls `moves` to change where that leads, and uses everything that
-/// was open. The journal's directory is then at `now`.
+/// Opens a journal at the path `given`, calls `moves` to make that path resolve elsewhere, and then uses all
+/// open handles. `now` is the journal's directory after the move.
 fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
     let options = || small().retention(Retention::Snapshot).snapshots_kept(1);
     let mut journal = options().open(given).expect("opened");

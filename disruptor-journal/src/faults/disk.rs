@@ -22,8 +22,8 @@ struct Disk {
 struct Page {
     /// The contents on disk.
     bytes: Vec<u8>,
-    /// True if the next sync writes it. Otherwise it is lost: a sync has failed, and no later sync will retry
-    /// it.
+    /// True if the next sync will write the page. False if the page is lost, because a sync has failed and no
+    /// later sync will retry it.
     is_dirty: bool,
 }
 

@@ -67,7 +67,8 @@ impl Source {
 impl Follow {
     /// Follows the journal in this directory from a sequence on. Its writer may be in another process.
     ///
-    /// Retention doesn't wait for such a follower: one that falls far behind gets [`Error::Gone`].
+    /// Retention doesn't wait for a follower that was opened this way. If the follower falls far behind, it
+    /// gets [`Error::Gone`].
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event; [`Error::Io`] if the journal was last
@@ -100,7 +101,8 @@ impl Follow {
         self.replay.next_sequence()
     }
 
-    /// Returns the next event, or `None` at the live end. Call again later, or [`wait`](Self::wait).
+    /// Returns the next event, or `None` if the follower has caught up. In that case, call again later or use
+    /// [`wait`](Self::wait).
     ///
     /// # Errors
     /// [`Error::Gone`] if retention has removed the event; [`Error::Damaged`], [`Error::Io`].
@@ -167,8 +169,9 @@ impl Tail {
         locate::first_sequence(&self.directory)
     }
 
-    /// Makes retention keep everything from this sequence on, up to
-    /// [`Options::keep_at_most`](crate::Options::keep_at_most) bytes. Each call replaces the one before.
+    /// Makes retention keep all events from this sequence on, up to
+    /// [`Options::keep_at_most`](crate::Options::keep_at_most) bytes. Each call replaces the previous call's
+    /// sequence.
     pub fn keep_from(&self, sequence: Sequence) {
         self.shared.keep_from(sequence);
     }

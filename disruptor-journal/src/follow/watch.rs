@@ -29,7 +29,7 @@ impl Watch {
         Ok(Self { inotify, path })
     }
 
-    /// Waits until `is_there` is true or the limit has passed. Returns its last result.
+    /// Waits until `is_there` returns true or the timeout expires. Returns the last result of `is_there`.
     pub(super) fn wait(
         &mut self,
         limit: Duration,
@@ -37,7 +37,7 @@ impl Watch {
     ) -> Result<bool, Error> {
         use rustix::event::{PollFd, PollFlags, poll};
         let begun = Instant::now();
-        // Discards old notifications before it checks, so that no notification of a later change is lost.
+        // Discard old notifications before checking, so that the notification of a later change isn't lost.
         loop {
             let mut notices = [0; 4096];
             while rustix::io::read(&self.inotify, &mut notices).is_ok_and(|length| length > 0) {}

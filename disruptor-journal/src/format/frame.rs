@@ -1,4 +1,4 @@
-//! Frames: the events of a batch, or a mark, under one checksum.
+//! A frame holds either a batch's events or a mark, and is protected by one checksum.
 
 use disruptor_runtime::Sequence;
 use zerocopy::little_endian::{I64, U16, U32, U64};
@@ -142,7 +142,7 @@ impl Head {
         if self.checksum.get() != self.checksum(journal, body) {
             return Err("a frame whose checksum is wrong");
         }
-        // The checksum covers the rest, so these values really came from a writer.
+        // The checksum has matched, so these values really came from a writer.
         let kind = match self.kind.get() {
             _ if u32::from(self.version.get()) != VERSION => return Err("a frame of another version"),
             1 => Kind::Events,

@@ -1,4 +1,4 @@
-//! The files of a journal, byte by byte. `docs/reference/journal-format.md` describes the same in words.
+//! The binary layout of a journal's files. `docs/reference/journal-format.md` documents it.
 
 pub(crate) mod frame;
 pub(crate) mod names;

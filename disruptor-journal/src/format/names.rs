@@ -13,7 +13,7 @@ pub(crate) const LOCK: &str = "lock";
 pub(crate) enum Name {
     /// A segment, with its number.
     Segment(u64),
-    /// A removed segment whose file is kept for a new one, with its old number.
+    /// The file of a removed segment, kept for reuse. The number is that of the removed segment.
     Spare(u64),
     /// The index of a full segment, with the segment's number.
     Index(u64),

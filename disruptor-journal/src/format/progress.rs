@@ -8,7 +8,8 @@
 //! | 16 | 8 | journal |
 //! | 24 | 8 | everything below this sequence is on the disk |
 //!
-//! The writer updates it after a sync and doesn't sync the file itself, so it never promises too much.
+//! The writer updates this file after each sync, but never syncs the file itself. The recorded position may
+//! therefore lag, but is never ahead of the durable data.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -45,7 +46,7 @@ impl ProgressFile {
 
     /// Records that everything below `durable` is on the disk.
     ///
-    /// An error loses nothing: followers in other processes see the events with the next batch.
+    /// A failed write loses no data. Followers in other processes then see these events after the next batch.
     pub(crate) fn write(&self, durable: Sequence) {
         let _ = self.file.write_all_at(&encode(self.journal, durable), 0);
     }

@@ -57,8 +57,8 @@ impl SegmentReader {
         let mut bytes = vec![0; length.min(segment::HEAD) as usize];
         file.read_exact_at(&mut bytes, 0).map_err(Error::io("read", path))?;
         let head = SegmentHead::from_bytes(&bytes, id, length, path).or_else(|error| {
-            // Retention may have removed it after it was opened. The file then has another name, and may
-            // already have been recycled as another segment.
+            // Retention may have removed the segment after it was opened. In that case the file has been
+            // renamed, and may already have been recycled as another segment.
             storage::open_to_read(path)?;
             Err(error)
         })?;
@@ -200,7 +200,7 @@ impl SegmentReader {
 
     #[cold]
     fn fill(&mut self, at: u64, length: usize) -> Result<&[u8], Error> {
-        // Direct reads need whole blocks. A segment's size is a multiple of them.
+        // Direct reads need whole blocks. A segment's size is a multiple of the block size.
         let lead = (at % BLOCK as u64) as usize;
         let begins = at - lead as u64;
         let wanted = (lead + length).max(self.piece).next_multiple_of(BLOCK) as u64;

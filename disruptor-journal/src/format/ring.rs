@@ -1,7 +1,7 @@
 //! The file `ring`, which ties the current batch of a shared ring to the journal's sequences.
 //! `docs/reference/journal-format.md` describes its format.
 //!
-//! It is never synced: it has to outlive a process, but not the ring, which a reboot removes.
+//! The file is never synced. It only has to survive a process crash, because a reboot also removes the ring.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -26,7 +26,7 @@ pub(crate) struct RingBatch {
     pub(crate) checkpoint: Sequence,
     /// The journal's sequence of its first event.
     pub(crate) first: Sequence,
-    /// The journal's sequence after the batch, if that isn't the journal's end.
+    /// The journal's sequence after the batch, or `None` if the batch ends at the end of the journal.
     pub(crate) end: Option<Sequence>,
     /// Whether a replay of `resume` was in progress.
     pub(crate) is_replay: bool,

@@ -1,9 +1,9 @@
 //! Stores each event of a shared ring exactly once, although the last batch is redelivered to a restarted
 //! stage.
 //!
-//! Before a batch is written, the stage records where it begins in the ring and in the journal. If the next
-//! process finds the ring at the same checkpoint, every event that the journal has from there on will be
-//! redelivered.
+//! Before a batch is written, the stage records where the batch begins in the ring and in the journal. If the
+//! next process finds the ring at the same checkpoint, the ring will redeliver every event that was journaled
+//! after the recorded position.
 
 use disruptor_runtime::processes::Checkpoint;
 
@@ -40,8 +40,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Records the end of a batch that contained already stored events, because it may differ from the
-    /// journal's end.
+    /// Records where a batch ends if it contained events that were already stored. Such a batch may end
+    /// before the end of the journal.
     pub(super) fn end_shared_batch(&mut self) -> Result<(), Error> {
         let Some(SharedRing { file, batch }) = &mut self.shared_ring else { return Ok(()) };
         batch.end = self.resuming.as_ref().map(Resuming::next_sequence);
@@ -49,7 +49,7 @@ impl Journal {
         file.write(*batch)
     }
 
-    /// Finds out which events of the ring an earlier process has stored.
+    /// Determines which of the ring's events an earlier process has already stored.
     fn join_shared_ring(&mut self, at: Checkpoint) -> Result<RingFile, Error> {
         let file = RingFile::open(&self.directory, self.journal)?;
         let before = file.read()?.filter(|batch| batch.ring == at.ring);

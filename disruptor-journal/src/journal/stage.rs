@@ -1,8 +1,9 @@
 //! The journal as a stage of a pipeline.
 //!
-//! A stage that sees batch boundaries passes on only complete batches: if a batch fails in the middle,
-//! downstream stages see none of it. Every error is a [`Fatal`], which no `on_error` skips. So the stage's
-//! cursor never passes an event that isn't as durable as the [`SyncPolicy`](crate::SyncPolicy) promises.
+//! A stage that sees batch boundaries passes on only complete batches. If a batch fails in the middle,
+//! downstream stages see none of its events. Every journal error is a [`Fatal`], which `on_error` can't skip.
+//! As a result, the stage's cursor passes an event only when the event is as durable as the
+//! [`SyncPolicy`](crate::SyncPolicy) promises.
 
 use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 
@@ -13,11 +14,11 @@ use crate::journal::Journal;
 /// The stage's position, in the ring's sequences.
 #[derive(Debug, Default)]
 pub(crate) struct Turn {
-    /// Everything below this is in the journal. It may be redelivered when a batch is rewound.
+    /// All events below this sequence are in the journal. They may be redelivered when a batch is rewound.
     done: Sequence,
     /// The last event of the batch that hasn't ended yet.
     last: Sequence,
-    /// A batch has begun, and its first event is due.
+    /// A batch has begun, and its first event hasn't arrived yet.
     begins: bool,
     /// For a closure stage: it has received an event of a batch, but not yet the last one.
     is_in_batch: bool,
@@ -123,7 +124,7 @@ impl Journal {
     }
 
     fn timeout(&mut self) {
-        // The next event reports a failure.
+        // If this fails, the error is reported when the next event arrives.
         let _ = self.apply_retention();
     }
 

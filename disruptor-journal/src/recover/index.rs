@@ -20,8 +20,8 @@ impl Index {
 
     /// Returns the offset of a frame at or before the one with this sequence.
     pub(crate) fn at_or_before(&self, sequence: Sequence) -> Option<u64> {
-        // A mark has the sequence of the event after it. So an equal entry is a mark before the event's
-        // frame, or the frame itself.
+        // A mark has the same sequence as the event after it. An entry with an equal sequence therefore
+        // points either to the event's frame or to a mark before that frame.
         let behind = self.0.partition_point(|(first, _)| *first <= sequence);
         Some(self.0[behind.checked_sub(1)?].1)
     }

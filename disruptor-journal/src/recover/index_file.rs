@@ -1,4 +1,5 @@
-//! The index of a full segment, in a file beside it. It isn't synced: readers ignore one that is incomplete.
+//! The index of a full segment, stored in a file next to the segment. The file isn't synced, so readers
+//! ignore an incomplete index.
 
 use std::io::Write;
 

@@ -20,7 +20,7 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
         let segments = Listing::of(directory)?.segments;
         let (mut low, mut high) = (0, segments.len());
         let mut best = None;
-        // Segments without a frame come after all others, so they count as too high.
+        // Segments without frames are always the last ones, so the search treats them as too high.
         while low < high {
             let middle = low + (high - low) / 2;
             match begin(&segments[middle].1, segments[middle].0)? {

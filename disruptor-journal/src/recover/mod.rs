@@ -1,10 +1,10 @@
 //! Reads a journal's files: finds the end of its chain of frames, and distinguishes a torn tail from damage.
 //!
 //! A frame continues the chain if it has the next sequence and its epoch isn't lower than the previous
-//! frame's. Whatever follows the end of the chain is a *torn tail*, unless an intact frame there proves that
-//! durable data is missing. A frame proves that if its head says that more was durable than the chain holds,
-//! or if it has a later epoch, which began only after its mark was durable. That case is *damage*, and
-//! nothing is changed.
+//! frame's. Any data after the end of the chain is a *torn tail*, unless it contains an intact frame which
+//! proves that durable data is missing. There are two such proofs. The frame's head may record a durable
+//! sequence beyond the end of the chain. Or the frame may have a later epoch, and an epoch begins only after
+//! its opening mark is durable. In both cases the journal has *damage*, and no file is changed.
 
 mod index;
 pub(crate) mod index_file;
@@ -36,8 +36,8 @@ pub struct Torn {
     pub path: PathBuf,
     /// The end of its last intact frame.
     pub offset: u64,
-    /// The number of nonzero bytes after it: part of a batch that was never durable. 0 if the file is
-    /// recycled, because they can't be distinguished from old bytes.
+    /// The number of nonzero bytes after that frame. They belong to a batch that was never durable. For a
+    /// recycled file this is 0, because torn bytes can't be distinguished from the file's old contents.
     pub bytes: u64,
     /// Later segments whose events were never durable.
     pub segments: usize,
@@ -63,7 +63,7 @@ pub(crate) struct Surveyed {
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) journal: u64,
-    /// The segments of the chain. It ends in the last one.
+    /// The segments of the chain. The chain ends in the last of these segments.
     pub(crate) segments: Vec<Surveyed>,
     /// Later segments: prepared ahead, or with events that were never durable.
     pub(crate) beyond: Vec<Beyond>,

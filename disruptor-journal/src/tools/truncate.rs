@@ -15,8 +15,8 @@ use crate::storage::{self, Directory, Entry};
 
 /// A planned truncation. Nothing changes before [`apply`](Self::apply); the journal is locked meanwhile.
 ///
-/// The new end is the end of a frame: the last one at or before the requested sequence and before any damage.
-/// The removed part is kept in files whose names end with `.cut`.
+/// The journal is cut at a frame boundary: the last boundary that is at or before the requested sequence, and
+/// before any damage. The removed data is kept in files whose names end with `.cut`.
 #[derive(Debug)]
 pub struct Truncation {
     _lock: WriterLock,
@@ -111,14 +111,14 @@ impl Truncation {
         (&self.path, self.offset)
     }
 
-    /// Truncates the journal. If this is interrupted, the journal keeps its old end or one in between, or is
-    /// damaged: truncate it again.
+    /// Truncates the journal. If this is interrupted, the journal may be unchanged, partly truncated, or
+    /// damaged. In all these cases, truncate it again.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub fn apply(self) -> Result<Cut, Error> {
         let mut kept = Vec::new();
-        // Last file first, so that an interruption leaves no gap.
+        // Start with the last file, so that an interruption leaves no gap.
         for path in self.behind.iter().rev().chain(&self.snapshots) {
             let cut = free_name(path);
             storage::rename(path, &cut, "truncate")?;

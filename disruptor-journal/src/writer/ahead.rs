@@ -1,9 +1,9 @@
 //! Writes a large batch before it ends.
 //!
-//! Pieces consist of whole blocks, and a partial block goes with the next piece, so no two pieces write the
-//! same block. They may reach the disk in any order, and become durable with the single sync at the end of
-//! the batch. Until then recovery treats them as a torn write: `durable` in each frame is where the batch
-//! begins (`docs/reference/journal-format.md`).
+//! Each piece consists of whole blocks. A partial block is written with the next piece, so no two pieces
+//! write the same block. Pieces may reach the disk in any order, and the single sync at the end of the batch
+//! makes them durable. Until then, recovery treats them as a torn write, because each frame's `durable` field
+//! holds the start of the batch (`docs/reference/journal-format.md`).
 
 use disruptor_runtime::Sequence;
 
@@ -22,10 +22,10 @@ pub(super) struct Ahead {
     pub(super) first: Sequence,
     /// The offset of its first frame in the segment.
     at: u64,
-    /// The number of entries that the segment's index had before.
+    /// The number of entries in the segment's index before the batch began.
     entries: usize,
-    /// The segments that the batch has filled, with the offset of its first frame in each. The first one is
-    /// pinned, which keeps all of them.
+    /// The segments that the batch has filled, each with the offset of the batch's first frame. The first
+    /// segment is pinned, which keeps retention from removing any of them.
     left: Vec<(Segment, u64)>,
     /// The batch will not end: its written part must be removed.
     pub(super) is_discarded: bool,
@@ -39,9 +39,9 @@ impl Ahead {
 }
 
 impl Writer {
-    /// Writes the completed frames, or passes them to the writing thread. If the segment is too small for all
-    /// of them, the batch may continue in the next segment, once; anything more waits for the end of the
-    /// batch.
+    /// Writes the completed frames, or passes them to the writing thread. If they don't all fit into the
+    /// current segment, this call may move on to the next segment, but only once. Any remaining frames are
+    /// written when the batch ends.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit).
@@ -49,7 +49,8 @@ impl Writer {
     #[inline(never)]
     pub(super) fn write_ahead(&mut self) -> Result<(), Error> {
         self.take_back()?;
-        // A small piece keeps an idle disk busy. Once it is busy, large pieces are better.
+        // Use a small piece to get an idle disk working. Once the disk is busy, large pieces are more
+        // efficient.
         self.batch.piece_from(self.piece / 4);
         if self.batch.fit(u64::MAX).1 < self.piece as u64 && self.early_writer.is_busy()? {
             return Ok(());
@@ -80,8 +81,8 @@ impl Writer {
         self.write_piece()
     }
 
-    /// Writes the whole blocks of all frames, which fit into the segment, or passes them to the writing
-    /// thread. The rest goes with the next piece.
+    /// Writes the completed frames up to the last block boundary, or passes them to the writing thread. The
+    /// frames must fit into the segment. The remaining bytes are written with the next piece.
     fn write_piece(&mut self) -> Result<(), Error> {
         let (count, length) = self.batch.fit(self.segment.size - self.at);
         let from = self.at - self.at % BLOCK as u64;
@@ -97,7 +98,7 @@ impl Writer {
                 let (bytes, range) = self.batch.replace(buffer);
                 self.early_writer.write(Piece { segment: self.segment.clone(), bytes, range, at: from })
             }
-            // The disk is behind, and two writes at a time are faster.
+            // The disk can't keep up. Write from this thread too, because two concurrent writes are faster.
             None => {
                 if end > from {
                     self.segment.write("piece", self.batch.whole_blocks(), from)?;
@@ -129,8 +130,8 @@ impl Writer {
         }
     }
 
-    /// Overwrites the written part of a discarded batch with zeroes, and syncs them before anything else is
-    /// written there.
+    /// Overwrites the written part of a discarded batch with zeroes. The zeroes are synced before anything
+    /// else is written at those offsets.
     ///
     /// # Errors
     /// The same as [`commit`](Self::commit).

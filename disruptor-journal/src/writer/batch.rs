@@ -46,8 +46,8 @@ pub(super) struct Seal {
 /// Events that are not written yet.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// Whole blocks that are written already, then the bytes before the first frame in its block, then the
-    /// frames.
+    /// The buffer has three parts: whole blocks that are already written, the bytes that precede the first
+    /// frame in its block, and the frames.
     bytes: Buffer,
     /// The offset of the first frame.
     begin: usize,
@@ -139,7 +139,7 @@ impl Batch {
         if encoded.is_err() || body > self.most {
             return self.push_other(sequence, at, length, encoded);
         }
-        // This fits: the length is at most `most`, which is less than a segment's size.
+        // The cast can't overflow: the length is at most `most`, which is less than a segment's size.
         self.bytes[at..at + EVENT_HEAD].copy_from_slice(&(length as u32).to_le_bytes());
         self.count += 1;
         if body >= self.enough {
@@ -194,11 +194,11 @@ impl Batch {
     }
 
     fn push_frame(&mut self) {
-        // This fits, as above.
+        // The cast can't overflow, for the same reason as above.
         let length = (self.bytes.len() - self.start) as u32 - HEAD as u32;
         self.frames.push(Extent { start: self.start, length, first: self.first, count: self.count });
         self.count = 0;
-        // Padded from the first frame on, which begins at a multiple of eight in the file.
+        // Padding is calculated relative to the first frame, whose file offset is a multiple of eight.
         let end = (self.bytes.len() - self.begin).next_multiple_of(ALIGN as usize);
         self.bytes.resize(self.begin + end);
     }
@@ -241,14 +241,14 @@ impl Batch {
         }
     }
 
-    /// Passes the first `count` frames to `write` as whole blocks: from the start of their block, and padded
-    /// with zeroes for at least a frame's head. The kernel therefore never has to read a block before it
-    /// writes it, and the write can be direct.
+    /// Passes the first `count` frames to `write` as whole blocks. The data begins at a block boundary, and
+    /// ends with enough zeroes to cover a frame's head. The kernel therefore never has to read a block before
+    /// writing it, and direct I/O can be used.
     pub(super) fn write_blocks<R>(&mut self, count: usize, write: impl FnOnce(&[u8]) -> R) -> R {
         let (from, end) = (self.begin - self.lead, self.end_of(count) + HEAD as usize);
         let to = from + (end - from).next_multiple_of(BLOCK);
-        // The last frame is followed by zeroes. Any other one is followed by the next frame, which is moved
-        // away during the write.
+        // The last frame is already followed by zeroes. If another frame follows instead, move it out of the
+        // way during the write.
         let length = self.bytes.len();
         self.bytes.resize(length.max(to));
         let events = self.bytes[end..to].to_vec();
@@ -282,7 +282,8 @@ impl Batch {
         self.clear();
     }
 
-    /// Moves the first frame to another offset in the file, where these bytes precede it in its block.
+    /// Moves the first frame to another offset in the file. `lead` holds the bytes that precede the new
+    /// offset in its block.
     pub(super) fn go_to(&mut self, lead: &[u8]) {
         let (begin, end) = (self.begin, self.bytes.len());
         let before = std::mem::replace(&mut self.lead, lead.len());
@@ -311,8 +312,8 @@ impl Batch {
         self.written(self.frames.len());
         let to = self.begin - self.lead;
         other.clear();
-        // Gives it the same capacity, so that it doesn't move while it grows. With more, the two buffers
-        // would outgrow each other.
+        // Give the other buffer the same capacity, so that it isn't reallocated as it fills. If it got more,
+        // the two buffers would keep enlarging each other.
         if other.capacity() < self.bytes.capacity() {
             other = Buffer::with_capacity(self.bytes.capacity());
         }

@@ -24,7 +24,8 @@ pub(super) struct Piece {
 /// A returned buffer, and the result of writing it.
 type Written = (Buffer, Result<(), Error>);
 
-/// The thread, which starts when it is first needed, and the buffers. Dropping this ends and joins it.
+/// The writing thread and its buffers. The thread starts on first use. Dropping this value stops and joins
+/// the thread.
 #[derive(Debug, Default)]
 pub(super) struct EarlyWriter {
     /// Dropped first, which ends the thread.

@@ -65,7 +65,7 @@ impl HelperHandle {
     }
 }
 
-/// The thread. Dropping this ends and joins it.
+/// The helper thread. Dropping this value stops and joins the thread.
 #[derive(Debug)]
 pub(crate) struct Helper {
     line: Option<HelperHandle>,
@@ -169,7 +169,7 @@ struct Work {
     current: Segment,
     /// Full segments, oldest first.
     full: Vec<SealedSegment>,
-    /// A sync has failed. Nothing that was written since the last good one counts as durable any more.
+    /// True if a sync has failed. Data written since the last successful sync is never reported as durable.
     failed: bool,
     ended: bool,
 }
@@ -236,7 +236,8 @@ impl Work {
                 self.retain(None);
             }
             Task::Sync(answer) => {
-                // With `SyncPolicy::Batch` only the stage syncs: it must see every failure itself.
+                // With `SyncPolicy::Batch`, only the stage syncs, because the stage must see every sync
+                // failure.
                 if self.options.sync != SyncPolicy::Batch {
                     self.sync_and_tell(tasks);
                 }
@@ -329,7 +330,7 @@ impl Work {
     }
 }
 
-/// Syncs a segment's frames. It is an error if the file was removed meanwhile, since its events are lost.
+/// Syncs a segment's frames. Fails if the file has been deleted, because its events are then lost.
 pub(super) fn sync(file: &File, path: &Path) -> Result<(), Error> {
     storage::sync(file, path, "frame")?;
     storage::is_linked(file, path)

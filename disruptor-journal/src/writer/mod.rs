@@ -74,7 +74,7 @@ pub(crate) struct WriterConfig {
     pub(crate) frame_size: usize,
     /// The maximum size of a frame's body in bytes.
     pub(crate) most: usize,
-    /// With a sync for each batch, unfinished batches are written from this many bytes on.
+    /// When every batch is synced, an unfinished batch is written early once it reaches this many bytes.
     pub(crate) piece: usize,
 }
 
@@ -89,7 +89,7 @@ impl Writer {
         helper: Helper,
         shared: Arc<Shared>,
     ) -> Result<Self, Error> {
-        // Without a sync for each batch, early writes only reach the page cache and gain nothing.
+        // Unless every batch is synced, early writes only reach the page cache and don't help.
         let piece = if config.sync == SyncPolicy::Batch { config.piece } else { usize::MAX };
         let mut batch = Batch::new(config.frame_size, config.most, piece);
         batch.go_to(&start.segment.lead(start.at)?);
@@ -117,7 +117,7 @@ impl Writer {
         self.next
     }
 
-    /// True if no event is in memory only. Events of an unfinished batch may be written already.
+    /// True if every appended event has been written. This may include events of an unfinished batch.
     #[inline(always)]
     pub(crate) fn is_empty(&self) -> bool {
         self.batch.is_empty()
@@ -283,11 +283,11 @@ impl Writer {
     /// Changes to the next segment, which has at least `room` bytes for frames.
     fn change(&mut self, room: u64) -> Result<(), Error> {
         if self.ahead.is_some() {
-            // The next segment's frames don't claim that this one is complete. Both are synced when the batch
-            // ends.
+            // The next segment's frames don't claim that the current segment is durable. Both segments are
+            // synced when the batch ends.
             self.leave_ahead();
         } else if self.sync == SyncPolicy::Batch {
-            // The next segment's frames claim that this one is complete, so it must be durable first.
+            // The next segment's frames will claim that the current segment is durable, so sync it first.
             self.sync()?;
         }
         let next = self.helper.take((HEAD + room).next_multiple_of(BLOCK as u64))?;
@@ -313,13 +313,14 @@ impl Writer {
     /// sealed first.
     pub(crate) fn expire(&mut self, last_written: Option<SystemTime>) -> Result<(), Error> {
         self.take_back()?;
-        // On a full disk there may be no next segment. The current one still works, so this is retried later.
+        // On a full disk, creating the next segment may fail. The current segment is still usable, so sealing
+        // it is retried later.
         if let Some(ended) = last_written
             && let Ok(next) = self.helper.take(2 * BLOCK as u64)
         {
             self.enter(next, ended, self.at)?;
             self.helper.handle()?.sync()?;
-            // The mark keeps the next sequence when all earlier segments are gone.
+            // The mark preserves the next sequence even if retention removes all earlier segments.
             self.mark(Kind::Opened)?;
         }
         let is_marked = self.at > HEAD && self.shared.durable() == self.written;

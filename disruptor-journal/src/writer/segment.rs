@@ -42,8 +42,9 @@ impl Segment {
         Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0 }
     }
 
-    /// Opens an existing segment whose frames end at `end`. If its file has holes because an earlier writer
-    /// didn't finish filling it, this fills one piece after the frames and leaves the rest to the helper.
+    /// Opens an existing segment whose frames end at `end`. The file may have holes, if an earlier writer
+    /// didn't finish zeroing it. In that case, this zeroes one piece after the frames and leaves the rest to
+    /// the helper thread.
     pub(crate) fn open_filled(
         path: &Entry,
         head: &segment::SegmentHead,
@@ -59,8 +60,8 @@ impl Segment {
         Ok(segment)
     }
 
-    /// The same segment with its own file descriptor: the kernel reports a failed write once to each open
-    /// file, and the writer's sync must see the error.
+    /// Reopens the segment with a separate file descriptor. The kernel reports a failed write only once per
+    /// open file, and the writer's sync must see that error.
     pub(super) fn reopened(&self) -> Result<Self, Error> {
         Ok(Self { file: storage::open(&self.path)?.into(), ..self.clone() })
     }
@@ -156,7 +157,8 @@ impl SegmentFactory {
     }
 }
 
-/// A segment without its final name. Dropping it removes the file, since durable events may need the space.
+/// A segment that doesn't have its final name yet. Dropping it deletes the file, to free disk space for
+/// events.
 #[derive(Debug)]
 pub(super) struct Draft {
     segment: Segment,
@@ -186,7 +188,7 @@ impl Draft {
         let what = if self.recycled { "recycle" } else { "segment" };
         let (journal, made, recycled) = (factory.journal, SystemTime::now(), self.recycled);
         let mut bytes = segment::SegmentHead { journal, id: *id, size: *size, made, recycled }.to_bytes();
-        // Clears the first frame's position: an old frame there would be mistaken for a current one.
+        // Zero the position of the first frame, so that a stale frame isn't mistaken for a current frame.
         bytes.resize(bytes.len() + frame::HEAD as usize, 0);
         storage::write_at(&self.segment.file, path, what, &bytes, 0)?;
         storage::sync(&self.segment.file, path, what)?;

@@ -1,15 +1,15 @@
 //! Prepares the next segment while the current one is written.
 //!
-//! Zeroes are written in pieces, so that the helper can respond to requests in between. If the writer needs
-//! the next segment early, it gets one with at least one piece filled; the rest is filled ahead of its
-//! frames.
+//! Zeroes are written in pieces, so that the helper thread can handle requests between pieces. If the writer
+//! needs the next segment early, it gets a segment in which at least one piece is zeroed. The helper then
+//! zeroes the rest ahead of the writer.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
 use crate::error::Error;
 
-/// Holds the next segment from when it is made until the writer takes it.
+/// Holds the prepared next segment until the writer takes it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ready(Arc<Mutex<Option<Segment>>>);
 
@@ -63,8 +63,8 @@ impl Supply {
         Ok(supply)
     }
 
-    /// Called when the writer has moved on to another segment. If it left the previous one early, after
-    /// `used` bytes, later segments don't have to be much larger than that.
+    /// Called when the writer has moved on to another segment. If the writer left the previous segment early,
+    /// after `used` bytes, later segments don't need to be much larger than `used`.
     pub(super) fn advance(&mut self, current: &Segment, used: Option<u64>) {
         self.filling = self.filling.take().filter(|filling| filling.id == current.id);
         let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST_SEGMENT_BYTES));
@@ -77,8 +77,8 @@ impl Supply {
         (self.filling.is_some() && !self.is_stuck) || !matches!(self.next, Next::Done)
     }
 
-    /// Prepares one piece: of the current segment first, then of the next one. A failed step is retried when
-    /// the writer needs it.
+    /// Zeroes one piece. The current segment has priority over the next segment. A failed step is retried
+    /// when the writer needs the space.
     pub(super) fn work(&mut self) {
         if let Some(segment) = self.filling.as_mut().filter(|_| !self.is_stuck) {
             let to = segment.filled + 1;
@@ -110,8 +110,8 @@ impl Supply {
         if self.size < least {
             (self.size, self.next) = (least, Next::Due);
         }
-        // A partly prepared segment is taken as it is: another piece would delay the writer, and may not fit
-        // on the disk.
+        // Hand over a partly prepared segment as it is. Zeroing another piece would delay the writer, and the
+        // disk may not have space for it.
         let draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,
             Next::Due | Next::Done => self.make()?,
@@ -141,7 +141,7 @@ impl Supply {
         Ok(draft)
     }
 
-    /// Schedules the rest of a segment that the writer is about to use.
+    /// Schedules zeroing for the rest of a segment that the writer is about to use.
     fn fill_behind(&mut self, segment: &Segment) -> Result<(), Error> {
         if segment.filled < segment.size {
             self.filling = Some(segment.reopened()?);

@@ -11,12 +11,12 @@ use crate::buffer::Buffer;
 use crate::error::Error;
 use crate::storage;
 
-/// The bytes filled between two syncs. With more, a sync of frames waits longer behind the fill's sync; with
-/// less, the disk syncs more often.
+/// The number of bytes that are zeroed between two syncs. A larger value makes frame syncs wait longer for
+/// the zeroing sync. A smaller value causes more syncs.
 pub(crate) const PIECE: u64 = 4 << 20;
 
-/// The bytes written with one call. A sync of frames waits until the disk has them: with 1 MiB, commits take
-/// four times as long while a segment is being filled, and the fill hardly finishes sooner.
+/// The number of bytes written with one call. Syncing frames has to wait for these writes. With 1 MiB writes,
+/// commits take four times as long while a segment is being zeroed, and zeroing is barely faster.
 const WRITE_BYTES: usize = 64 << 10;
 
 /// Writes zeroes. They are on the disk when it returns.
@@ -24,8 +24,8 @@ pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     let written =
         write(segment, range.clone()).and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"));
     if written.is_err() {
-        // A retry or frames may follow, and neither may be written to a cached page whose write-back has
-        // failed.
+        // Evict these pages, because their write-back has failed. Later writes (a retry, or frames) must not
+        // go to those cached pages.
         storage::drop_from_memory(&segment.file, &segment.path, range);
     }
     written

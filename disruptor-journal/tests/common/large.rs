@@ -1,5 +1,5 @@
-//! Large events in segments that are filled with zeroes in up to four pieces, so that the writer overtakes
-//! the thread that fills them.
+//! Helpers for writing large events. The segments are zeroed in up to four pieces, so the writer overtakes
+//! the zeroing thread.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 use std::path::Path;

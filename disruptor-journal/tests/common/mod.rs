@@ -106,7 +106,7 @@ pub(crate) fn restore(from: &Path, to: &Path) {
     copy(from, to);
 }
 
-/// Drops the journal, but leaves its files as they were before.
+/// Simulates a crash: drops the journal, but leaves its files as they were before the drop.
 pub(crate) fn crash(journal: Journal, directory: &Path) {
     let image = scratch();
     copy(directory, image.path());

@@ -1,4 +1,4 @@
-//! What a crash may leave: cut files, pages that were never written, and flipped bits.
+//! Tests recovery from truncated files, pages that were never written, and flipped bits.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +25,7 @@ fn write_and_crash(directory: &Path, batches: &[Sequence]) -> (Vec<u8>, Vec<u64>
     (bytes, frames)
 }
 
-/// Opens such a journal and returns its events or the damage. A reader must agree.
+/// Opens a crashed journal, and returns its events or the damage. Checks that a reader gets the same result.
 fn recover_events(directory: &Path) -> Result<Vec<Vec<u8>>, Error> {
     match small().open(directory) {
         Ok(journal) => {
@@ -49,7 +49,7 @@ fn a_journal_cut_at_any_byte_of_its_last_frames_keeps_durable_events() {
     let (bytes, frames) = write_and_crash(scratch.path(), &[3, 5, 4]);
     let pristine = common::scratch();
     copy(scratch.path(), pristine.path());
-    // The first frame is the opening mark, then each batch has one.
+    // The first frame is the opening mark. It is followed by one frame per batch.
     assert_eq!(frames.len(), 4);
     let ends = [frames[2], frames[3], bytes.iter().rposition(|byte| *byte != 0).expect("events") as u64 + 1];
     for cut in frames[2]..=ends[2] {
@@ -86,8 +86,8 @@ fn a_shortened_segment_is_reported_as_damage() {
     }
 }
 
-/// A batch has several frames on several pages, of which a crash leaves any subset. The other pages have
-/// zeroes or old bytes.
+/// A batch has several frames on several pages, and any subset of these pages may survive a crash. The other
+/// pages contain zeroes or old bytes.
 #[test]
 fn a_journal_opens_with_any_subset_of_unsynced_pages() {
     const PAGE: usize = 4096;
@@ -114,7 +114,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages() {
             }
             fs::write(&segments(scratch.path())[0], image).expect("written");
             let found = recover_events(scratch.path()).expect("what is torn was never durable");
-            // The reader finds what was durable and then complete frames, without a gap.
+            // The reader finds the durable events, followed only by complete frames, without a gap.
             assert!(found.len() >= 20 && found[..] == events(0..found.len() as Sequence), "{subset}");
             assert!(subset + 1 < 1 << pages.len() || found.len() == 190);
             outcomes.insert(found.len());
@@ -151,8 +151,8 @@ fn every_flipped_byte_of_a_closed_journal_is_detected() {
                 assert_eq!(damage.path, segment);
                 assert!(at < closed);
             }
-            // All events are durable here, so damage to the last mark and after it looks like an incomplete
-            // write.
+            // All events are durable here. Damage in or after the last mark therefore looks like an
+            // incomplete write.
             Ok(reader) => {
                 assert!(at >= closed, "byte {at}");
                 let torn = reader.torn().expect("it is told of");
@@ -219,7 +219,7 @@ fn damage_is_located_and_can_be_cut_off() {
     append(&mut journal, frame.first..frame.first + 5).expect("appended");
     drop(journal);
     assert_eq!(read(scratch.path()).expect("whole"), events(0..frame.first + 5));
-    // The cut is at the last end of a frame up to this sequence.
+    // The journal is cut at the last frame boundary at or before this sequence.
     let plan = tools::Truncation::plan(scratch.path(), Some(57)).expect("planned");
     assert_eq!(plan.end(), 50);
     plan.apply().expect("cut off");
@@ -227,7 +227,7 @@ fn damage_is_located_and_can_be_cut_off() {
     assert!(matches!(tools::Truncation::plan(scratch.path(), Some(51)), Err(Error::Beyond { next: 50, .. })));
 }
 
-/// The files in `format-1` are those of the first release, from a process that ended without closing the
+/// The files in `format-1` were written by the first release, in a process that exited without closing the
 /// journal.
 #[test]
 fn a_journal_of_the_first_release_opens_with_all_its_events() {
@@ -263,8 +263,8 @@ fn opening_removes_unfinished_files_and_no_foreign_ones() {
     }
 }
 
-/// A writer that cuts off an incomplete batch must also remove its complete frames, or they could follow a
-/// later write.
+/// When a writer truncates an incomplete batch, it must also remove the batch's intact frames. Otherwise they
+/// could reappear after a later write.
 #[test]
 fn events_that_were_cut_off_do_not_come_back() {
     let scratch = common::scratch();
@@ -293,8 +293,8 @@ fn events_that_were_cut_off_do_not_come_back() {
     }
 }
 
-/// The zeroes after the last write are lost, too, so that a complete frame of an earlier incomplete batch
-/// follows it. Its older epoch shows that it doesn't belong there.
+/// The zeroes after the last write are lost too. The write is therefore followed by an intact frame from an
+/// earlier, incomplete batch. The frame's older epoch shows that it is stale.
 #[test]
 fn a_frame_of_an_older_epoch_is_ignored() {
     let scratch = common::scratch();
@@ -311,7 +311,7 @@ fn a_frame_of_an_older_epoch_is_ignored() {
     bytes[lost.0 + 60] ^= 0xff;
     fs::write(&segment, &bytes).expect("written");
 
-    // Writes a mark and a frame that end where the lost frame ended, with as many events.
+    // Write a mark and a frame that end at the same offset as the lost frame, with the same number of events.
     let mut journal = small().open(scratch.path()).expect("opened");
     let body = lost.1.size() as usize - 3 * 56;
     for event in 1..=lost.1.count as usize {

@@ -140,7 +140,7 @@ fn segments_grow_up_to_the_limit_and_keep_their_length() {
     assert!(read(scratch.path()).expect("readable") == events(0..3 * 25 * 2500));
 }
 
-/// The next prepared segment would be too small for them.
+/// The prepared next segment would be too small for these events.
 #[test]
 fn a_small_journal_accepts_large_events_and_batches() {
     let scratch = common::scratch();
@@ -239,8 +239,8 @@ fn retention_by_size_and_age_removes_segments() {
     }
 }
 
-/// Makes retention run, and waits until it has finished. The first snapshot may be removed by an earlier run
-/// that hadn't ended, so the second one proves a new run.
+/// Triggers retention, and waits until it has finished. A run that was already in progress may remove the
+/// first snapshot, so only the removal of the second snapshot proves that a new run has happened.
 fn run_retention(snapshots: &Snapshots, from: i64) {
     snapshots.save(from, b"").expect("saved");
     for sequence in [from + 1, from + 2] {
@@ -283,7 +283,7 @@ fn retention_keeps_segments_that_a_replay_still_needs() {
     until("old segments go", || segments(scratch.path()).len() <= 3);
 }
 
-/// Readers of a journal that is being written find a prefix, and never damage.
+/// While a journal is being written, readers see a prefix of its events and never report damage.
 #[test]
 fn a_journal_can_be_read_while_it_is_written() {
     let scratch = common::scratch();

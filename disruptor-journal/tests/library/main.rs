@@ -1,4 +1,5 @@
-//! Tests that can share a process. The tests next to this directory start, kill or change processes.
+//! Tests that can share a process. The tests outside this directory start or kill processes, or change
+//! process-wide state.
 
 #[path = "../common/mod.rs"]
 mod common;

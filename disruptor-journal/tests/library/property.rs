@@ -1,4 +1,5 @@
-//! After any order of batches, crashes and openings, a journal has the same events as a vector in memory.
+//! After any sequence of writes, crashes and reopens, a journal must have the same events as an in-memory
+//! model.
 
 use std::fs;
 use std::ops::Range;
@@ -86,8 +87,8 @@ proptest! {
                 Step::Crash => crash(open_journal, directory),
                 Step::Tear(lost) => {
                     crash(open_journal, directory);
-                    // Only bytes of the last write can be lost: it is the last frame of the last segment that
-                    // has any.
+                    // Only bytes of the last write can be lost. That write is the last frame of the last
+                    // non-empty segment.
                     let mut frames = Vec::new();
                     let keep = |path: &std::path::Path, offset, frame: &_| {
                         frames.push((path.to_owned(), offset, *frame));

@@ -104,8 +104,8 @@ fn later_stages_see_only_durable_events() {
     });
 }
 
-/// The stage fails at an event in the middle of a batch. The earlier events of the batch aren't durable and
-/// downstream stages don't see them, even if the error policy would skip this error and those that follow.
+/// The stage fails on an event in the middle of a batch. The batch's earlier events aren't durable, so
+/// downstream stages must not see them. This holds even if the error policy skips all errors.
 #[test]
 fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
     macro_rules! fails_under {
@@ -194,8 +194,8 @@ fn a_retried_batch_is_written_once() {
     });
 }
 
-/// Another handler fails first and the policy skips its event, so the journal never sees the end of the
-/// batch. It must report that and let nothing more through.
+/// Another handler fails first and the error policy skips that event, so the journal never sees the end of
+/// the batch. The journal must report an error and pass on no more events.
 #[test]
 fn a_batch_whose_end_the_journal_missed_is_an_error() {
     within("a missed end", || {

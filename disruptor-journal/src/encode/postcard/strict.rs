@@ -81,8 +81,8 @@ fn refused(message: impl Display) -> Refused {
 
 /// True if a struct's first field is the variant's name, as written by `#[serde(tag = "…")]`.
 ///
-/// A derived `Serialize` passes a bare `str` only for a tag, and makes that call from the same source
-/// location at which it has `begun` the struct: the `derive`. A hand-written `Serialize` may also pass a
+/// A derived `Serialize` passes a bare `str` only for a tag. Both that call and the call that began the
+/// struct (`begun`) have the source location of the `derive`. A hand-written `Serialize` may also pass a
 /// `str`, but each of its calls has a different location.
 #[inline]
 fn is_tag<T: ?Sized>(begun: Option<&Location<'_>>, caller: &Location<'_>) -> bool {
@@ -307,7 +307,7 @@ tuples! {
     SerializeTupleVariant::serialize_field
 }
 
-/// The equivalent for named fields, none of which may be omitted.
+/// Like `tuples`, but for named fields. No field may be omitted.
 macro_rules! structs {
     ($($kind:ident)*) => {$(
         impl<F: Flavor> ser::$kind for Fields<'_, F> {

@@ -187,7 +187,7 @@ fn lengths_that_are_unknown_or_wrong_are_refused() {
     assert!(refusal(&Miscounts).contains("a different length than it announced"));
 }
 
-/// Their `Serialize` doesn't distinguish them from types that can be decoded.
+/// These types can't be decoded, but their `Serialize` output doesn't reveal that.
 #[test]
 fn a_check_finds_what_writing_cannot_see() {
     for value in [Untagged::Number(7), Untagged::Text("a".to_owned())] {

@@ -71,7 +71,8 @@ fn what_is_written_ends_with_zeroes() {
     }
 }
 
-/// Whatever its buffer does, and wherever the first frame goes, the bytes are the same and block-aligned.
+/// The written bytes are always the same and block-aligned, regardless of how the buffer is managed and where
+/// the first frame is placed.
 #[test]
 fn pieces_are_the_same_bytes_as_one_write() {
     let whole = |batch: &mut Batch| {
@@ -109,7 +110,7 @@ fn pieces_are_the_same_bytes_as_one_write() {
     let expected_bytes = whole(&mut expected);
     assert!(handed > 50 && expected_bytes.len() == written.len());
     assert!(expected_bytes == written);
-    // The block that they share continues in the next piece.
+    // The block that two pieces share is written with the second piece.
     let event = [7; 100];
     for batch in [&mut expected, &mut pieces] {
         assert!(push(batch, 1000, &event).is_ok());
