@@ -44,8 +44,8 @@ pub fn point(step: &str) {
     }
 }
 
-/// Reports a promise that the program has made, which the check will later verify. The report outlives the
-/// program.
+/// Reports a guarantee that the program has given, for the check to verify later. The report survives if the
+/// program is killed.
 pub fn tell(promise: impl Display) {
     if let Some(session) = session() {
         write_line(&mut lock(&session.told), &promise.to_string());

@@ -140,8 +140,8 @@ impl Harness {
         if steps.is_empty() { Err(Error::NoSteps) } else { Ok(steps) }
     }
 
-    /// Kills the program at every pass of every step. After each kill, everything that it hasn't synced is
-    /// undone, and `check` is called on what remains.
+    /// Runs the program once for every occurrence of every step, and kills it at that point. After each kill,
+    /// all unsynced changes are undone, and `check` is called on the remaining files.
     ///
     /// # Errors
     /// [`Error::Check`] with the first error from `check`; other errors if the program or the harness fails.

@@ -1,5 +1,5 @@
-//! Crash tests: kill a program at every step that it names, undo what it never synced, and check what is
-//! left.
+//! Crash tests. The harness kills a program at each of its named steps, undoes its unsynced changes, and
+//! checks the remaining files.
 //!
 //! SIGKILL alone proves little about durability: written data stays in the page cache, so a test passes
 //! without a single `fsync`. This crate also undoes every write that no completed sync covers, as a power

@@ -10,8 +10,8 @@ use crate::disk::KEPT;
 use crate::harness::count;
 use crate::{Error, Kill, Steps};
 
-/// A running program that names its steps with [`point`](crate::point) and reports with
-/// [`tell`](crate::tell), under your own harness.
+/// A running program under your own harness. The program names its steps with [`point`](crate::point), and
+/// sends reports with [`tell`](crate::tell).
 #[derive(Debug)]
 pub struct Session {
     told: PathBuf,
@@ -21,8 +21,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Prepares a command before it starts: the program works in `directory`, and dies at the given step, if
-    /// there is one. Its reports go to the directory `report`, which no other program may use.
+    /// Configures a command before it starts. The program will work in `directory`, and is killed at the
+    /// given step, if any. It writes its reports to the directory `report`, which no other program may use.
     ///
     /// # Errors
     /// [`Error::Io`] if the directory for the reports can't be created.

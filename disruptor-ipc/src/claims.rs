@@ -1,5 +1,5 @@
-//! Claims that dead producers have left in a stream that has ended. No new producer will start and clean them
-//! up.
+//! Claims that dead producers have left in an ended stream. No new producer will start, so none will clean up
+//! these claims.
 
 use disruptor_runtime::processes::{self, Layout, Publication};
 
@@ -19,8 +19,8 @@ impl Claims {
     /// Ends the claims, if the stream is closed. Each process's watch thread wakes its own stages.
     ///
     /// # Safety
-    /// The ring was created for this pipeline. This process has locked the producer's seat, and has no
-    /// producer.
+    /// The ring was created for this pipeline. This process has locked the producer's seat, and hasn't
+    /// created a producer yet.
     pub(crate) unsafe fn end(self, segment: &Segment) -> Result<(), Error> {
         let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
         // SAFETY: the caller upholds the same contract, and each seat but the producer's has a word.

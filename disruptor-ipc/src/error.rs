@@ -86,8 +86,8 @@ pub enum Error {
         /// The names of all stages.
         known: Vec<String>,
     },
-    /// A worker of a shard has died, and may have left a half-written field of a type for which not every bit
-    /// pattern is valid. Its events can't be told apart from the other workers' events.
+    /// A shard worker has died, and may have left a half-written field whose type has invalid bit patterns.
+    /// The dead worker's events can't be distinguished from the other workers' events.
     #[error(
         "ring `{ring}`: stage `{stage}` has several workers, and the one that died may have left `{field}` \
          half written: let such a stage write only numbers, or discard the ring with `Options::discard`"

@@ -44,9 +44,9 @@ use std::ptr;
 /// ```
 ///
 /// # Safety
-/// A value means the same in every process, at whatever address it is mapped, and has no destructor.
-/// `describe` adds everything that processes must agree on. `is_valid` returns true only if the bytes are a
-/// valid value.
+/// A value must have the same meaning in every process, regardless of the address at which it is mapped. The
+/// type must have no destructor. `describe` must add everything that the processes have to agree on.
+/// `is_valid` must return true only if the bytes are a valid value.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between processes",
     label = "this may have a pointer, or a layout that other processes cannot check",
@@ -66,8 +66,8 @@ pub unsafe trait Shareable: Sized + Send + Sync + 'static {
     /// The bytes can be read, and nobody writes them.
     unsafe fn is_valid(place: *const Self) -> bool;
 
-    /// Replaces invalid data with the data from `fresh`, in one `field` or in all. A process that has died
-    /// may have left a value half written.
+    /// Replaces invalid data with the data from `fresh`, either in one `field` or in all fields. Data can be
+    /// invalid because a process died while writing it.
     ///
     /// # Safety
     /// `fresh` is a valid value. Nobody else uses the field at `place`.

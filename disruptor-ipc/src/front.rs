@@ -1,5 +1,5 @@
-//! The front of a ring's file: what the ring was created for, and which processes use it. The pipeline's
-//! shared memory follows it.
+//! The first part of a ring's file. It records which pipeline the ring was created for, and which processes
+//! use the ring. The pipeline's shared memory comes after this part.
 
 use std::cell::UnsafeCell;
 use std::fs::File;
@@ -20,7 +20,7 @@ use crate::{OnDeath, Shareable as _, Text, point};
 /// The size of the pages that processes can share.
 pub(crate) const PAGE: usize = 4096;
 const MAGIC: [u8; 8] = *b"disrupt\n";
-/// The notes begin with a count that a producer may write often, so they share no cache line with the marks.
+/// The notes begin with a counter that a producer may update often. Keep them off the marks' cache lines.
 const NOTES_ALIGN: usize = 128;
 
 /// The state of a ring, which only ever increases.
@@ -71,8 +71,8 @@ struct Written {
     cause: Text<1024>,
 }
 
-/// A part of the ring that one process at a time can own. The lock on the byte with the seat's number shows
-/// whether that process is alive.
+/// A role in the ring that only one process can own at a time. The owner locks the file's byte at the seat's
+/// number, so the lock shows whether the owner is alive.
 #[repr(C)]
 pub(crate) struct Seat {
     /// The process that has the seat, or had it last.
@@ -132,8 +132,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The format version of new files. Increment it whenever their layout, the layout of the runtime's
-    /// words, or the meaning of their locks changes. `docs/reference/formats.md` lists the versions.
+    /// The format version of new files. Increment it after any change to the file layout, the layout of the
+    /// runtime's words, or the meaning of the file locks. `docs/reference/formats.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
             Self::Ring => 2,
@@ -177,8 +177,9 @@ impl Front {
         let map = MmapOptions::new().len(front_bytes).map_raw(file)?;
         let place = map.as_mut_ptr();
         let nonce = RandomState::new().hash_one(SystemTime::now()) as u32;
-        // SAFETY: the mapping has room for the header, the seats and the text, and nobody else knows the
-        // file. The file is zeroed, which is a valid value for each field that isn't written here.
+        // SAFETY: the mapping is large enough for the header, the seats and the text, and no other process
+        // has access to the file yet. The file is zeroed, and zero is a valid value for every field that
+        // isn't written here.
         unsafe {
             let header = place.cast::<Header>();
             (&raw mut (*header).magic).write(MAGIC);
@@ -203,8 +204,8 @@ impl Front {
             return Ok(Err("it is too short"));
         }
         let map = MmapOptions::new().len(size_of::<Header>()).map_raw(file)?;
-        // SAFETY: the mapping has room for the header. Its first fields are numbers, which never change once
-        // the file has a name.
+        // SAFETY: the mapping is large enough for the header. The header's first fields are plain numbers,
+        // and they never change once the file has a name.
         let (magic, version, found, seats, text, front, marks, rest) = unsafe {
             let header = map.as_ptr().cast::<Header>();
             let layout = (*header).layout;
@@ -304,8 +305,9 @@ impl Front {
         unsafe { slice::from_raw_parts(self.0.as_ptr().add(at).cast(), notes) }
     }
 
-    /// Records a failure, unless one is already recorded. `died` is the process that has died, or 0. Returns
-    /// true if this was the first failure. If the caller dies meanwhile, the next caller writes its own.
+    /// Records a failure, unless a failure is already recorded. `died` is the process that has died, or 0.
+    /// Returns true if this was the first failure. If the caller dies while writing the record, the next
+    /// caller records its own failure instead.
     ///
     /// # Safety
     /// No other thread of any process calls this at the same time.
@@ -339,8 +341,8 @@ impl Front {
             return None;
         }
         let text = record.text.get();
-        // SAFETY: it was written before the store that this thread has seen, and never changes again. The
-        // texts are checked first.
+        // SAFETY: the record was written before the store that this thread has observed, and never changes
+        // again. Its strings are validated first.
         unsafe {
             let is_text = Text::is_valid(&raw const (*text).stage)
                 && Text::is_valid(&raw const (*text).thread)
@@ -373,8 +375,8 @@ fn end_of_front(seats: usize, text: usize, marks: usize, notes: usize) -> Option
     notes_at.checked_add(notes * size_of::<u64>())
 }
 
-/// Extends a file to this size and allocates its memory. Otherwise a write to the mapping would kill the
-/// process once the file system is full.
+/// Extends a file to this size and allocates its memory up front. Without the allocation, a write to the
+/// mapping would kill the process if the file system were full.
 fn allocate(file: &File, bytes: usize) -> io::Result<()> {
     use std::os::fd::AsRawFd;
     // SAFETY: the descriptor is open.

@@ -78,9 +78,9 @@ impl Ring {
         Late { ring: self.name().to_owned(), waits_for, error }
     }
 
-    /// Returns what the pipeline is waiting for: the stages that have a backlog and no running process, and
-    /// the slowest of the others. If no stage has a backlog, returns the producer. If the pipeline has ended,
-    /// returns nothing.
+    /// Returns what the pipeline is waiting for. That is every stage that has a backlog but no running
+    /// process, plus the slowest of the other stages. If no stage has a backlog, returns the producer. If the
+    /// pipeline has ended, returns nothing.
     #[must_use]
     pub fn waits_for(&self) -> Vec<Owner> {
         // Reads the producer first, and then the stages in order, so that no stage wrongly appears to lag.

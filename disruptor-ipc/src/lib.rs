@@ -1,8 +1,8 @@
 //! Runs the stages of one pipeline in several processes on one machine. The ring is in shared memory, and the
 //! stages run the same loops as in a single process.
 //!
-//! The processes share a declaration. Each process runs the stages to which it gives a handler rather than
-//! [`Elsewhere`].
+//! All processes use the same declaration. Each process runs the stages for which it supplies a real handler
+//! instead of [`Elsewhere`].
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,8 +1,8 @@
 //! Locks on single bytes of a ring's file. They show which process owns each part of the ring, and guard the
 //! ring's name and its failure record.
 //!
-//! They belong to the open file (`F_OFD_SETLK`, see `fcntl(2)`), so the kernel releases them however the
-//! process ends, even while it is still a zombie. A process that is only stopped keeps them.
+//! The locks belong to the open file (`F_OFD_SETLK`, see `fcntl(2)`). The kernel therefore releases them no
+//! matter how the process exits, even while it is still a zombie. A stopped process keeps its locks.
 
 use std::fs::File;
 use std::io;

@@ -1,8 +1,8 @@
 //! Observers: programs that read a pipeline's events without being part of its declaration.
 //!
-//! A [`Tap`] is a stage that copies each event into a second ring, from which observers read. That ring is in
-//! the runtime's module `tap`, where models check it. This module adds its file, the event type, and the
-//! handling of dead processes.
+//! A [`Tap`] is a stage that copies each event into a second ring, from which observers read. The second ring
+//! is implemented and model-checked in the runtime's module `tap`. This module adds the ring's file, the
+//! event type, and the handling of dead processes.
 
 mod copy;
 mod file;

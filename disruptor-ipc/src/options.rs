@@ -11,8 +11,8 @@ pub enum OnDeath {
     /// to one batch of events is redelivered.
     #[default]
     Hold = 0,
-    /// The pipeline continues without the stage, and keeps no events for it. When a process runs the stage
-    /// again, it gets the events from that point on. For the producer this is the same as
+    /// The pipeline continues without the stage, and doesn't keep events for it. When the stage is restarted,
+    /// it receives only the events from that point on. For the producer, this policy is the same as
     /// [`Hold`](Self::Hold).
     ///
     /// Only a stage that doesn't write to events can be skipped. A skipped filter lets every event pass.
@@ -64,8 +64,8 @@ impl Options {
         self
     }
 
-    /// Runs only the stages with these names in this process, whatever handlers the others have, so that one
-    /// program can take any role. By default, the process runs all stages whose handler isn't
+    /// Runs only the named stages in this process, even if other stages have handlers. This lets one program
+    /// take any role. By default, the process runs all stages whose handler isn't
     /// [`Elsewhere`](crate::Elsewhere).
     pub fn stages<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.stages = Some(names.into_iter().map(Into::into).collect());
@@ -103,15 +103,15 @@ impl Options {
     }
 
     /// Also accepts a ring or tap whose file is owned by the user with this id. By default, the owner must be
-    /// this process's user or root. A trusted user can make this process do anything.
+    /// this process's user or root. A trusted user can take full control of this process.
     pub fn trust_user(mut self, id: u32) -> Self {
         self.users.push(id);
         self
     }
 
-    /// Sets the permissions of a new ring's or tap's file, regardless of the umask. The default is `0o600`;
-    /// `0o660` lets the [group](Self::group) use it. Every process needs read and write access, which lets it
-    /// make the other processes do anything.
+    /// Sets the file permissions of a new ring or tap, regardless of the umask. The default is `0o600`;
+    /// `0o660` also gives access to the [group](Self::group). Every process needs read and write access, and
+    /// a process with that access can take full control of the other processes.
     pub fn mode(mut self, mode: u32) -> Self {
         self.mode = mode;
         self

@@ -10,12 +10,12 @@ use crate::options::Options;
 
 /// Starts a declared pipeline whose stages run in several processes.
 ///
-/// It is implemented for the pipelines of `disruptor!`. Their events must be [`Shareable`]. Wait strategies,
-/// shards, fused stages, error policies and `Running` work as in a single process.
+/// This trait is implemented for pipelines declared with `disruptor!`. Their events must be [`Shareable`].
+/// Wait strategies, shards, fused stages, error policies and `Running` work as in a single process.
 pub trait Processes: Sized {
     /// The type of the events.
-    // The `Shareable` bound is on the methods rather than the trait, because only then does rustc show that
-    // trait's hint.
+    // The `Shareable` bound is on the methods rather than on this trait. Otherwise rustc wouldn't show the
+    // diagnostic hint of `Shareable`.
     type Event;
     /// The producer. For a named pipeline `Orders`, this is also called `OrdersProducer`.
     type Producer;
@@ -26,12 +26,12 @@ pub trait Processes: Sized {
 
     /// Creates the ring, starts the stages of this process, and returns the producer.
     ///
-    /// If dead processes have left the ring behind, this resumes after the last published event, and the
-    /// stages get the events that they haven't handled. A ring whose stream has ended is replaced with a new
-    /// one.
+    /// If the ring still exists because its processes have died, publishing resumes after the last published
+    /// event, and the stages receive the events that they haven't handled yet. If the ring's stream has
+    /// ended, the ring is replaced.
     ///
-    /// Dropping the producer ends the stream for all processes. A process that dies or calls
-    /// `std::process::exit` doesn't end it. A join waits for the stages of all processes.
+    /// Dropping the producer ends the stream for all processes. The stream doesn't end if the process dies or
+    /// calls `std::process::exit`. Joining the pipeline waits for the stages of all processes.
     ///
     /// # Errors
     /// [`Error::Owned`] if a live process owns the producer or one of the stages, among other errors.
@@ -52,7 +52,7 @@ pub trait Processes: Sized {
         Self::Event: Shareable;
 
     /// Like [`create`](Self::create), but also takes the pollers for this process. `create` and `attach`
-    /// leave them to other processes.
+    /// leave the pollers to other processes.
     ///
     /// If [`Options::stages`] selects stages, the pollers of all other stages return errors.
     ///

@@ -14,7 +14,8 @@ use crate::front::Kind;
 use crate::options::{DEFAULT_DIRECTORY, Options};
 use crate::segment::{PREFIX, Segment, names};
 
-/// A ring as seen from outside: who uses it, the positions of its stages, and whether it can be removed.
+/// Inspects a ring from outside: which processes use it, the positions of its stages, and whether it can be
+/// removed.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -110,8 +111,8 @@ impl Ring {
         unsafe { processes::stage(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, word) }
     }
 
-    /// Whether the ring's file was removed before its stream ended. The processes that already use the ring
-    /// continue, but no other process can attach, and none can be restarted.
+    /// Whether the ring's file was removed before its stream ended. Processes that already use the ring keep
+    /// running, but new or restarted processes can't attach.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         // Checked in this order, because the last stage removes the file after it has ended.
@@ -124,8 +125,9 @@ impl Ring {
         (0..self.segment.front.seats().len()).map(|seat| self.segment.owner(seat)).collect()
     }
 
-    /// Waits until a process is running each stage that the pipeline needs: all stages that aren't skipped
-    /// and haven't ended. Call it before the first event if events must never wait for a missing stage.
+    /// Waits until every required stage is running in some process. A stage is required unless it is skipped
+    /// or has ended. Call this before publishing the first event if events must never wait for a missing
+    /// stage.
     ///
     /// # Errors
     /// [`Error::NotReady`] with the missing stages on timeout; [`Error::Removed`].
@@ -188,8 +190,8 @@ impl Ring {
         stages.into_iter().find(|stage| stage.backlog > 0).map(|stage| (stage.stage, stage.backlog))
     }
 
-    /// True if the stream has ended without any events for the stages that never attached, and no process is
-    /// left that could wait for them.
+    /// True if the stream has ended, no events are pending for the stages that never attached, and no
+    /// remaining process could be waiting for those stages.
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()

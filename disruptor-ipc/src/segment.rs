@@ -133,8 +133,9 @@ impl Segment {
         }
     }
 
-    /// Like `open`, for a process that uses the events. It rejects a file owned by an untrusted user: anybody
-    /// can put a file into `/dev/shm`, and whoever can write a ring controls the processes that use it.
+    /// Like `open`, but for a process that uses the events. Rejects a file that is owned by an untrusted
+    /// user. Any user can create a file in `/dev/shm`, and write access to a ring gives control over the
+    /// processes that use it.
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
         let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
@@ -152,8 +153,8 @@ impl Segment {
         Self { name, path, file, front: Arc::new(front), is_new, mine, memory, turn, removal, id }
     }
 
-    /// Registers this process as a user of the ring. After [`is_alone`](Self::is_alone), it lets others join
-    /// again.
+    /// Registers this process as a user of the ring. If called after [`is_alone`](Self::is_alone), this
+    /// allows other processes to join again.
     pub(crate) fn join(&self) -> Result<(), Error> {
         let joined = locks::share(&self.file, MEMBERS).map_err(|source| self.refused("lock it", source))?;
         // Only a process that replaces or changes the ring locks this byte exclusively.
@@ -171,13 +172,12 @@ impl Segment {
         self.file.metadata().is_ok_and(|file| fs::metadata(&self.path).is_ok_and(|named| same(file, named)))
     }
 
-    /// Warns once if a part waits for a process that can't attach, because the file was removed.
-    /// The pipeline must be using the segment.
+    /// Warns once if the pipeline is waiting for a process that can't attach because the ring's file was
+    /// removed. The pipeline must be using the segment.
     pub(crate) fn report_removal(&self) {
         // In this order, since the last stage removes the file after it has ended.
         if !self.has_name() && self.running().next().is_some() {
-            // This process may never make a call that could return the error, so there is no other way to
-            // report it.
+            // Print a warning, because this process may never call a function that could return the error.
             self.removal.call_once(|| {
                 let _ = writeln!(io::stderr(), "{}", Error::Removed { ring: self.name.clone() });
             });
@@ -210,8 +210,8 @@ impl Segment {
 
     /// Unlinks the ring's name, if it still refers to this file. Processes that already use the ring keep it.
     pub(crate) fn unlink(&self) {
-        // With this lock, nobody changes the name between the two steps. Without it the name stays, and the
-        // next `create` tries again.
+        // The lock keeps other processes from changing the name between the two steps. If the lock can't be
+        // taken, the name isn't unlinked, and the next `create` retries.
         self.exclusively(NAME, || {
             if self.has_name() {
                 // It doesn't matter if the file is already gone.
@@ -221,8 +221,9 @@ impl Segment {
         });
     }
 
-    /// Calls `work` while holding the lock on this byte, against all threads of all processes. Returns `None`
-    /// if another process keeps the lock, for example because it was stopped while holding it.
+    /// Calls `work` while holding the lock on this byte, which excludes all other threads and processes.
+    /// Returns `None` if another process doesn't release the lock, for example because that process is
+    /// stopped.
     fn exclusively<T>(&self, byte: usize, work: impl FnOnce() -> T) -> Option<T> {
         // The threads of a process share the file's locks.
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
@@ -317,8 +318,8 @@ impl Segment {
 
     /// Returns the progress words of the stages that haven't ended. The pipeline must use the segment now.
     fn running(&self) -> impl Iterator<Item = usize> {
-        // Two stages may end at the same time in two processes. With these fences, at least one of them sees
-        // both ends.
+        // Two stages may end at the same time in two processes. These fences guarantee that at least one
+        // stage sees that both have ended.
         fence(Ordering::SeqCst);
         let (memory, layout) = (self.memory.load(Ordering::Acquire), &self.front.header().layout);
         // SAFETY: the pipeline's memory is mapped there, with this layout, and a seat for each word.
@@ -387,7 +388,8 @@ unsafe impl processes::Segment for Segment {
 
     fn tell(&self, news: News<'_>) {
         let header = self.front.header();
-        // AcqRel: pairs with the loads of `watch`, so a process that sees the state sees what came before it.
+        // AcqRel: pairs with the loads in `watch`. A process that sees the new state also sees all earlier
+        // writes.
         let rises_to = |state| header.state.fetch_max(state, Ordering::AcqRel) < state;
         let is_news = match news {
             News::Closing => rises_to(CLOSING),

@@ -1,7 +1,8 @@
 //! Tests pipelines between real processes that are killed, stopped, delayed and restarted.
 //!
-//! One test binary takes all roles: [`FaultTest`] starts it again for the producer and for each stage, and in
-//! each of those processes [`Part::play`] creates the ring or attaches to it. In one file of `tests/`:
+//! One test binary plays all roles. [`FaultTest`] starts a copy of the binary for the producer and for each
+//! stage. In each of those processes, [`Part::play`] creates the ring or attaches to it. Put this in one file
+//! under `tests/`:
 //!
 //! ```
 //! use disruptor_ipc::testing::{FaultTest, Part, Scenario};
@@ -37,9 +38,9 @@
 //! }
 //! ```
 //!
-//! In an ordered run, reporting handlers proceed only when a step allows it, and the next step begins when no
-//! process has anything left to do. The same schedule therefore gives the same [`Trace`]. In a free run,
-//! events flow while faults happen, and only the [`Rule`]s are checked.
+//! In an ordered run, a reporting handler proceeds only when a step allows it, and the next step begins only
+//! when all processes are idle. The same schedule therefore always produces the same [`Trace`]. In a free
+//! run, faults are injected while events are flowing, and only the [`Rule`]s are checked.
 
 mod error;
 mod fault_test;

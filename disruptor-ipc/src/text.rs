@@ -101,8 +101,8 @@ impl<const N: usize> Deref for Text<N> {
 
     #[inline]
     fn deref(&self) -> &str {
-        // SAFETY: the bytes are always copied from a `str`, and `is_valid` checks what another process has
-        // left half written.
+        // SAFETY: the bytes are always copied from a `str`. If another process has left them half written,
+        // `is_valid` checks them.
         unsafe { str::from_utf8_unchecked(&self.0) }
     }
 }
@@ -186,8 +186,8 @@ unsafe impl<const N: usize> Shareable for Text<N> {
     }
 
     unsafe fn is_valid(place: *const Self) -> bool {
-        // SAFETY: the caller guarantees that the bytes can be read, and they are `Bytes` once that is
-        // checked.
+        // SAFETY: the caller guarantees that the bytes are readable, and they are a valid `Bytes` once they
+        // have been checked.
         unsafe {
             Bytes::is_valid(place.cast::<Bytes<N>>()) && str::from_utf8(&*place.cast::<Bytes<N>>()).is_ok()
         }

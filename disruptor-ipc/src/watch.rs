@@ -1,5 +1,5 @@
-//! The thread that keeps a process in sync with the others: it applies their notifications about the
-//! pipeline, and notices when one of them dies.
+//! The thread that keeps this process in sync with the other processes. It applies their notifications about
+//! the pipeline, and detects when a process dies.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak, mpsc};
@@ -16,12 +16,13 @@ use crate::options::OnDeath;
 use crate::segment::{PRODUCER, Segment};
 use crate::{Died, point};
 
-/// How often a process checks whether the others are alive. Their notifications wake this thread immediately.
+/// How often this process checks whether the other processes are alive. Notifications don't wait for this
+/// interval, because they wake the thread immediately.
 pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum sleep of a thread that skips events on behalf of a dead process.
 const MAX_SKIP_SLEEP: Duration = Duration::from_millis(1);
 
-/// Starts the thread. It begins its work once it receives the progress words of the stages that run in other
+/// Starts the thread. The thread first waits to receive the progress words of the stages that run in other
 /// processes, and exits if they are never sent. `claims` must belong to the member's pipeline.
 pub(crate) fn start(
     segment: &Arc<Segment>,

@@ -1,5 +1,5 @@
-//! A producer and two stages in separate processes, which are killed, stopped and restarted: in the usual
-//! scenarios, in ordered steps, and at random while the pipeline runs.
+//! Runs a producer and two stages in separate processes, and kills, stops and restarts them. The faults come
+//! from the standard scenarios, from ordered steps, and at random while the pipeline runs.
 #![cfg(target_os = "linux")]
 
 use std::{env, fs};

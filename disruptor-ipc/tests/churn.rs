@@ -1,5 +1,5 @@
-//! A process that uses many rings one after the other leaks nothing. Both ends are in this process, each with
-//! its own mapping.
+//! A process that uses many rings in succession leaks no resources. The producer and the stage both run in
+//! this process, with separate mappings.
 #![cfg(target_os = "linux")]
 
 use std::fs;

@@ -1,5 +1,5 @@
-//! The language of `disruptor!` across processes: filters, shards, fused stages, waits that park, and
-//! failures. The test starts its other processes from this program, which runs the test `part` in them.
+//! Tests the features of `disruptor!` across processes: filters, shards, fused stages, parking wait
+//! strategies, and failures. The other processes are copies of this test binary that run the test `part`.
 #![cfg(target_os = "linux")]
 
 use std::env;
@@ -69,7 +69,7 @@ fn start(stages: &str, folder: &std::path::Path) -> Child {
     command.stdout(Stdio::piped()).spawn().expect("it starts")
 }
 
-/// Publishes the numbers below `events`, and returns what the last stage has printed and the failure.
+/// Publishes the numbers below `events`. Returns the last stage's output and the pipeline's failure.
 fn run(events: u64) -> (Vec<String>, Option<disruptor_pipeline::Failure>) {
     let folder = tempfile::tempdir_in("/dev/shm").expect("a folder in memory");
     let options = Options::new("wide").folder(folder.path()).stages(["keep"]);

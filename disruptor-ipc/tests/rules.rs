@@ -1,5 +1,5 @@
-//! Each rule finds the defect that it is for. The processes under test start the pipeline through `Broken`,
-//! which does everything right but one thing.
+//! Checks that each rule detects the defect that it was written for. The processes under test start the
+//! pipeline through `Broken`, which has exactly one defect.
 #![cfg(target_os = "linux")]
 
 use std::fs::File;
@@ -115,7 +115,8 @@ processes! {
     skips_events: SkipsEvents;
 }
 
-/// Runs the schedule with the defect, which must break the rule, and without it, which must break none.
+/// Runs the schedule twice. The run with the defect must break the rule, and the run without it must break no
+/// rule.
 fn check(process: &str, schedule: &Schedule, broken: Rule) {
     let test = |process| FaultTest::of_test(process).reporting("read");
     let trace = test(process).patience(Duration::from_secs(2)).record(schedule).expect("it runs");

@@ -1,5 +1,5 @@
-//! Two producers of one process share a ring, and the process is killed at every step. Another process
-//! resumes after what they have published, and skips what they were writing.
+//! Two producers in one process share a ring, and that process is killed at every step. Another process then
+//! resumes after the published events, and skips the events that were still being written.
 #![cfg(target_os = "linux")]
 
 use std::sync::{Arc, Mutex};

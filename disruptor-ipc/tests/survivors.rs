@@ -1,5 +1,6 @@
-//! The producer and each stage have a process of their own. One of them is killed at every step and pass of a
-//! recorded run, under each policy, while the others live on. The test plays the supervisor.
+//! The producer and each stage run in separate processes. For each policy, one process is killed at every
+//! occurrence of every step of a recorded run, while the other processes keep running. The test acts as the
+//! supervisor.
 #![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;
@@ -234,8 +235,9 @@ impl Run {
         self.lives.iter().any(|life| !life.numbers("failed").is_empty())
     }
 
-    /// Sequences only increase. Each life of `book` receives events in order, starting at most one ring
-    /// before the position of the previous life. Only the policy may prevent it from receiving all of them.
+    /// Sequences only increase. After each restart, `book` receives events in order, starting at most one
+    /// ring length before its previous position. It must receive every event, unless the policy allows
+    /// otherwise.
     fn check_events(&self) {
         let published: Vec<_> = self.of(PRODUCER).flat_map(|life| life.numbers("published")).collect();
         assert!(published.is_sorted_by(|one, next| one < next), "{self}");
@@ -258,7 +260,8 @@ impl Run {
         }
     }
 
-    /// Every survivor ends, with the victim's death as the failure if there is one. No ring stays in the way.
+    /// Every surviving process exits. If it reports a failure, the cause must be the victim's death. No
+    /// leftover ring may block a new run.
     fn check_ends(&self) {
         let victim = i64::from(self.of(self.victim).next().expect("it has started").child.id());
         assert!(!self.has_failed() || self.then == OnDeath::End, "{self}");
@@ -299,7 +302,8 @@ impl fmt::Display for Run {
     }
 }
 
-/// Kills the victim at each of its steps. Returns how often it died, and how often that ended the pipeline.
+/// Kills the victim at each of its steps. Returns the number of kills, and how many of them ended the
+/// pipeline.
 fn every_kill(victim: &'static str, then: OnDeath) -> (usize, usize) {
     let (mut deaths, mut failures) = (0, 0);
     for kill in Run::check(victim, then, Kills::new()).steps(victim) {

@@ -5,20 +5,22 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
-/// How much of a journal is kept. Whole segments are removed, oldest first, and never the current one. Their
-/// files are recycled.
+/// How much of a journal is kept. Retention removes whole segments, oldest first, but never the current
+/// segment. The files of removed segments are recycled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
     /// Everything.
     #[default]
     All,
-    /// Events that the oldest kept snapshot does not cover. Without a snapshot, everything.
+    /// Keeps the events that the oldest retained snapshot does not cover. If there is no snapshot, keeps all
+    /// events.
     Snapshot,
-    /// At most this many bytes of segments, unless the current and the previous segment alone exceed that.
-    /// This may remove events that no snapshot covers.
+    /// Keeps at most this many bytes of segments, unless the current and the previous segment alone exceed
+    /// the limit. This may remove events that no snapshot covers.
     Size(u64),
-    /// Events written within this time. This may remove events that no snapshot covers. Unless new events
-    /// keep filling segments, you must call [`Journal::apply_retention`](crate::Journal::apply_retention).
+    /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
+    /// Unless new events keep filling segments, you must call
+    /// [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
@@ -48,8 +50,8 @@ impl Expiry {
     /// event is `first`.
     pub(crate) fn new(retention: Retention, current: &SealedSegment, first: Sequence) -> Option<Self> {
         let Retention::Age(age) = retention else { return None };
-        // It is unknown when its first event was written. Assuming the worst prevents restarts from delaying
-        // its expiry.
+        // We don't know when the segment's first event was written. Assume the earliest possible time, so
+        // that restarts don't delay the segment's expiry.
         Some(Self { age, events: first..current.end, noticed: (SystemTime::UNIX_EPOCH, current.ended) })
     }
 
@@ -68,8 +70,8 @@ impl Expiry {
 }
 
 impl Retention {
-    /// Returns how many of these segments, oldest first, are not kept. `rest` counts the bytes of the later
-    /// ones.
+    /// Returns how many of these segments to remove, starting with the oldest. `rest` is the size in bytes of
+    /// the segments that follow them.
     pub(crate) fn surplus(
         self,
         full: &[SealedSegment],

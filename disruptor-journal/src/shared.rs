@@ -39,8 +39,8 @@ impl Shared {
     }
 
     pub(crate) fn written(&self) -> Sequence {
-        // Acquire: pairs with the Release in `write`. A reader of the count also finds the tasks that were
-        // sent before.
+        // Acquire: pairs with the Release in `write`. A thread that reads the count also sees the tasks that
+        // were sent before the count was stored.
         self.written.load(Ordering::Acquire)
     }
 
@@ -58,8 +58,8 @@ impl Shared {
 
     /// Records that everything below `next` is durable.
     pub(crate) fn sync(&self, next: Sequence) {
-        // AcqRel: pairs with the Acquire in `durable`. The helper and the writer may sync at the same time;
-        // the higher sequence counts.
+        // AcqRel: pairs with the Acquire in `durable`. The helper and the writer may sync at the same time,
+        // and the higher sequence wins.
         if self.durable.fetch_max(next, Ordering::AcqRel) < next
             && let Some(progress) = &self.progress
         {

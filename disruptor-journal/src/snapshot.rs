@@ -44,9 +44,9 @@ impl Snapshots {
         Self { directory, journal, writer: None }
     }
 
-    /// Saves a state that covers exactly the events below `sequence`, in the journal's own numbering. It is
-    /// on disk when this returns, and older snapshots may be removed. Without
-    /// [`SyncPolicy::Batch`](crate::SyncPolicy::Batch), those events are synced first.
+    /// Saves a state that covers exactly the events below `sequence`, which is a journal sequence. When this
+    /// returns, the snapshot is on disk, and older snapshots may be removed. Without
+    /// [`SyncPolicy::Batch`](crate::SyncPolicy::Batch), the covered events are synced first.
     ///
     /// # Errors
     /// [`Error::NotDurable`] if the journal does not hold all of these events; [`Error::Options`] if this
@@ -92,8 +92,8 @@ impl Snapshots {
     /// The newest snapshot, if there is one.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if it is not intact: [`load`](Self::load) the previous one, or remove the file to
-    /// continue without it.
+    /// [`Error::Damaged`] if the snapshot is not intact. In that case, [`load`](Self::load) the previous
+    /// snapshot, or remove the damaged file to continue without it.
     pub fn latest(&self) -> Result<Option<Snapshot>, Error> {
         self.list()?.last().map(|sequence| self.load(*sequence)).transpose()
     }

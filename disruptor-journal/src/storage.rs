@@ -1,5 +1,5 @@
-//! Every step that touches the disk. With the feature `faults` each step has a name, at which a test can kill
-//! the process or make the step fail.
+//! All operations that touch the disk. With the feature `faults`, each operation is a named step, where a
+//! test can kill the process or inject an error.
 
 mod direct;
 mod directory;
@@ -116,8 +116,8 @@ pub(crate) fn read_directly(file: &File, directly: bool) {
     let _ = (file, directly);
 }
 
-/// The largest unit in which Linux caches and evicts a file: groups (folios) of up to 2^11 pages, each
-/// aligned to its size. No group crosses a multiple of this size.
+/// The largest unit in which Linux caches and evicts a file. Linux uses groups (folios) of up to 2^11 pages,
+/// each aligned to its size, so no group crosses a multiple of this value.
 pub(crate) fn largest_group() -> u64 {
     (rustix::param::page_size() as u64) << 11
 }
@@ -128,8 +128,8 @@ pub(crate) fn largest_group() -> u64 {
 /// After a failed write-back, Linux still serves the pages that it could not write. On ext4, a new write to
 /// such a page may not reach the disk either, although the sync succeeds: the page has to be evicted first.
 pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
-    // A dirty page is not evicted before it is written; a page whose write fails can be evicted. If a live
-    // writer is affected, its own sync also reports the error.
+    // The kernel writes a dirty page before evicting it, but may evict the page even if that write fails. If
+    // such a failure affects a live writer, the writer's own sync also reports the error.
     let _ = sync(file, path, "doubtful");
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
@@ -159,8 +159,8 @@ pub(crate) fn is_linked(file: &File, path: &Path) -> Result<(), Error> {
 /// Returns the number of directory entries of a file.
 #[inline]
 fn count_links(file: &File) -> io::Result<u64> {
-    // Requests nothing else. If anybody has queried the modification time, Linux gives the next write a fresh
-    // timestamp, and the following sync takes 50% longer.
+    // Don't request any other metadata. After the modification time has been queried, Linux gives the next
+    // write a fresh timestamp, and the following sync takes 50% longer.
     #[cfg(target_os = "linux")]
     if let Ok(found) =
         rustix::fs::statx(file, c"", rustix::fs::AtFlags::EMPTY_PATH, rustix::fs::StatxFlags::NLINK)

@@ -31,8 +31,9 @@ struct Write<'a> {
     old: &'a [u8],
 }
 
-/// Undoes everything that a killed program never synced. `report` contains its log and `directory` its files.
-/// Syncs of files whose path contains `ignored` don't count.
+/// Undoes every change that a killed program never synced. `report` contains the program's log, and
+/// `directory` contains its files. Syncs of files whose path contains `ignored` are treated as if they hadn't
+/// happened.
 pub(crate) fn forget(
     report: &Path,
     directory: &Path,

@@ -25,7 +25,8 @@ pub(crate) enum Record<'a> {
     Write { node: u64, before: u64, offset: u64, length: u64, old: &'a [u8] },
     /// A file or directory is about to be created.
     Create { path: &'a Path },
-    /// A file is about to be renamed. If `kept` isn't 0, the file that it replaces is kept under that number.
+    /// A file is about to be renamed. If `kept` isn't 0, the file that the rename overwrites has been saved
+    /// under that number.
     Rename { from: &'a Path, to: &'a Path, kept: u64 },
     /// A file is about to be removed, and is kept.
     Remove { path: &'a Path, kept: u64 },
@@ -161,8 +162,8 @@ impl Log {
         lock(&self.file).1
     }
 
-    /// Gives a file a second name outside the program's directory. Returns its number there, or 0 if there is
-    /// no such file.
+    /// Creates a hard link to a file outside the program's directory. Returns the number that identifies the
+    /// link, or 0 if the file doesn't exist.
     pub(crate) fn keep(&self, path: &Path) -> io::Result<u64> {
         if !path.exists() {
             return Ok(0);

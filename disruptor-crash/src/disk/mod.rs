@@ -1,8 +1,8 @@
 //! A disk that loses what was never synced.
 //!
-//! Each function performs the plain operation. Under a [`Harness`](crate::Harness) it first writes an undo
-//! record to a log outside the program's directory. After the program is killed, the harness undoes every
-//! change that no completed sync covers:
+//! Each function performs an ordinary file operation. Under a [`Harness`](crate::Harness), it first writes an
+//! undo record to a log outside the program's directory. After the program is killed, the harness undoes
+//! every change that wasn't made durable by a completed sync:
 //!
 //! - data in a file is durable once a [`sync`] that began after the write has completed;
 //! - a created, renamed or removed file is durable once its directory was synced ([`sync_directory`]).
@@ -59,8 +59,8 @@ pub fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     writing.done()
 }
 
-/// Announces that `length` bytes at `offset` will be changed by other means than [`write_at`], such as a
-/// second handle for direct I/O. Call [`Change::done`] when they are written.
+/// Announces that `length` bytes at `offset` will be changed without [`write_at`], for example through a
+/// second handle for direct I/O. Call [`Change::done`] after writing the bytes.
 ///
 /// # Errors
 /// Returns the OS error.
@@ -104,7 +104,7 @@ impl Change {
 /// # Errors
 /// Returns the OS error.
 pub fn sync(file: &File) -> io::Result<()> {
-    // Under a harness the log alone decides what is durable, and a test doesn't have to wait for the disk.
+    // Under a harness, only the log decides what is durable, so tests don't have to wait for the disk.
     let Some(log) = Log::of_session() else { return file.sync_data() };
     let begun = log.now();
     log.append(&Record::Sync { node: node(file)?, begun })?;

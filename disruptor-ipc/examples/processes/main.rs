@@ -7,9 +7,10 @@
 //! cargo run --release -p disruptor-ipc --example processes -- death
 //! ```
 //!
-//! The events have 64 bytes, the ring has 4,096 slots, and every event is checked. The last line shows the
-//! p50, p99 and p99.9 of a round trip in nanoseconds, or the throughput in millions of events per second. For
-//! `death` it shows the median and the maximum time until a kill is noticed, in milliseconds.
+//! Each event is 64 bytes, the ring has 4,096 slots, and every event is checked. The last line of output
+//! shows either the p50, p99 and p99.9 round-trip time in nanoseconds, or the throughput in millions of
+//! events per second. For `death`, it shows the median and maximum time to detect a killed process, in
+//! milliseconds.
 
 mod death;
 mod own;

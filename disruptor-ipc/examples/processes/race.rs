@@ -9,7 +9,7 @@ use std::time::Instant;
 /// Names the rings of a race.
 const RACE: &str = "DISRUPTOR_RACE";
 
-/// A way to pass events of 64 bytes from process to process. Each event has its number, and readers check it.
+/// A transport for 64-byte events between processes. Each event carries its number, which the readers check.
 pub(crate) trait Contender: Sync {
     /// Creates a ring for this number of readers, calls `ready`, and then writes all events.
     fn write(&self, readers: usize, events: u64, ready: &mut dyn FnMut());
@@ -62,7 +62,8 @@ impl Drop for Other {
     }
 }
 
-/// Runs a shape once. Returns the percentiles of a round in nanoseconds, or millions of events per second.
+/// Runs one benchmark shape once. Returns the round-trip percentiles in nanoseconds, or the throughput in
+/// millions of events per second.
 pub(crate) fn race(name: &str, contender: &dyn Contender, shape: &str, events: u64) -> Vec<f64> {
     static RACES: AtomicU32 = AtomicU32::new(0);
     let race = format!("{}-{}", std::process::id(), RACES.fetch_add(1, Relaxed));

@@ -12,7 +12,8 @@ use crate::front::Kind;
 use crate::options::{DEFAULT_DIRECTORY, Options};
 use crate::segment::{PRODUCER, Segment, TAP_PREFIX, names};
 
-/// A [`Tap`](crate::Tap) as seen from outside: who owns it, who holds it back, and whether it can be removed.
+/// Inspects a [`Tap`](crate::Tap) from outside: which process owns it, which observers block it, and whether
+/// it can be removed.
 pub struct TapFile {
     segment: Segment,
     memory: MmapRaw,
@@ -73,7 +74,7 @@ impl TapFile {
         self.head().words.cursor()
     }
 
-    /// Returns the observers that hold back the pipeline. The tap doesn't know about any other observers.
+    /// Returns the observers that the pipeline waits for. The tap doesn't track other observers.
     #[must_use]
     pub fn holders(&self) -> Vec<Holder> {
         let held =

@@ -49,7 +49,8 @@ impl<E> Memory<E> {
     #[inline]
     pub(super) fn copies(&self) -> Copies<'_> {
         let (first, words) = (self.map.as_ptr(), self.slots * (Copies::HEAD + Self::WORDS));
-        // SAFETY: `of` has checked that the memory has room for the head and the slots. All of it is atomics.
+        // SAFETY: `of` has checked that the memory is large enough for the head and the slots. Both consist
+        // entirely of atomics.
         let (head, memory) = unsafe {
             (&*first.cast::<Head>(), slice::from_raw_parts(first.add(size_of::<Head>()).cast(), words))
         };

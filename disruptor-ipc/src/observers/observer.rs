@@ -16,8 +16,8 @@ use crate::segment::{POLL_INTERVAL, PRODUCER, Segment};
 use crate::watch::LIVENESS_CHECK_INTERVAL;
 use crate::{Shape, Shareable};
 
-/// How an observer joins: where it starts, and whether it holds back the pipeline. A name alone is enough for
-/// an observer that reads new events and may miss some.
+/// An observer's options: where it starts reading, and whether the pipeline waits for it. If you pass only a
+/// name, the observer reads new events and may miss some.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Watch {
@@ -32,15 +32,15 @@ impl Watch {
         Self { options: tap.into(), from: None, holds: None }
     }
 
-    /// Starts at this sequence instead of the next event. Every sequence between it and the tap's oldest
-    /// event counts as missed.
+    /// Starts at this sequence instead of at the next event. If the tap's oldest event is newer than this
+    /// sequence, the events in between count as missed.
     pub fn starting_at(mut self, sequence: Sequence) -> Self {
         self.from = Some(sequence);
         self
     }
 
-    /// Makes the pipeline wait for this observer, so that it misses nothing. If it holds back the pipeline
-    /// for longer than `limit` at a time, it is left behind.
+    /// Makes the pipeline wait for this observer, so that the observer misses no events. If a single wait
+    /// takes longer than `limit`, the pipeline stops waiting for the observer.
     pub fn holds_back(mut self, limit: Duration) -> Self {
         self.holds = Some(limit);
         self
@@ -85,7 +85,8 @@ pub struct Observer<E> {
 pub struct Observed<E> {
     /// Its sequence.
     pub sequence: Sequence,
-    /// How many events before it the observer has missed. Events that a filter has withheld aren't missed.
+    /// The number of events that the observer missed before this event. Events that a filter has withheld
+    /// don't count as missed.
     pub missed: u64,
     /// A copy of the event.
     pub event: E,
@@ -109,7 +110,8 @@ impl<E: Shareable> Observer<E> {
         Ok(Self { segment, memory, reader, event, from, has_passed: false, last_seen_alive: Instant::now() })
     }
 
-    /// True while the pipeline waits for this observer. It stays false once the observer was left behind.
+    /// True while the pipeline waits for this observer. Once the pipeline has stopped waiting for the
+    /// observer, this stays false.
     #[must_use]
     pub fn holds_back(&self) -> bool {
         self.reader.holds_back(self.memory.copies())
@@ -158,8 +160,8 @@ impl<E: Shareable> Observer<E> {
         loop {
             let words = &mut self.event[..Memory::<E>::WORDS];
             let (sequence, missed) = self.reader.take(self.memory.copies(), words)?;
-            // SAFETY: these are the bytes of one event, whose layout `open` has compared. It has no pointer
-            // and no destructor, so a copy is an event, too.
+            // SAFETY: these are the bytes of one event, and `open` has verified the event's layout. The type
+            // has no pointers and no destructor, so a bytewise copy is a valid event.
             let event = unsafe { words.as_ptr().cast::<E>().read_unaligned() };
             if let Some(seen) = self.wanted(Observed { sequence, missed, event }) {
                 return Some(seen);
@@ -179,8 +181,8 @@ impl<E: Shareable> Observer<E> {
         Some(seen)
     }
 
-    /// Returns why no more events will arrive, if that is the case. It checks only periodically whether the
-    /// tap's process is alive.
+    /// Returns the reason if no more events will arrive. Whether the tap's process is alive is checked only
+    /// periodically.
     fn end(&mut self, now: Instant) -> Option<Error> {
         let (mut has_died, mut has_left) = (false, false);
         if now.duration_since(self.last_seen_alive) >= LIVENESS_CHECK_INTERVAL {

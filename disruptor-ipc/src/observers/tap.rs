@@ -19,8 +19,8 @@ use crate::{Shape, Shareable};
 /// The maximum time that a tap sleeps while an observer holds it back.
 const MAX_SLEEP: Duration = Duration::from_millis(1);
 
-/// A stage through which [observers](crate::Observer) see the events of a pipeline. Observers aren't
-/// declared, and come and go at any time.
+/// A stage that lets [observers](crate::Observer) read the events of a pipeline. Observers aren't part of the
+/// declaration, and can join or leave at any time.
 ///
 /// ```
 /// use std::time::Duration;
@@ -76,8 +76,8 @@ impl<E: Shareable> Tap<E> {
         Ok(Self { segment, memory, writer: TapWriter::default(), event: vec![0; Memory::<E>::WORDS].into() })
     }
 
-    /// Waits until no observer needs the slot of the next copy. Leaves behind observers that have died, or
-    /// that hold back the pipeline for too long.
+    /// Waits until no observer needs the slot that the next event will overwrite. Stops waiting for an
+    /// observer that has died, or that blocks the pipeline for too long.
     #[cold]
     fn make_room(&mut self) {
         let (begun, mut pause) = (Instant::now(), Duration::ZERO);

@@ -137,8 +137,8 @@ fn find(options: &Options) -> Result<Ring, Error> {
     }
 }
 
-/// Waits until the live processes have noticed each death that ends the pipeline. A quick restart would
-/// otherwise hide the death.
+/// Waits until the live processes have detected every process death that ends the pipeline. Otherwise a quick
+/// restart could hide the death from them.
 fn wait_for_declared_end(ring: &Ring) {
     let (segment, begun) = (ring.segment(), Instant::now());
     let is_pending = |seat: usize| {
@@ -163,13 +163,13 @@ fn has_running_process(ring: &Ring) -> bool {
     ring.others().any(|owner| owner.status == Status::Alive)
 }
 
-/// Returns true, and takes the producer's seat, if this process can resume a ring that others have left
-/// behind. Returns false if the ring may be replaced.
+/// Checks whether this process can resume a ring that other processes have abandoned. If so, takes the
+/// producer's seat and returns true. Returns false if the ring may be replaced.
 fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     let segment = ring.segment();
     wait_for_declared_end(ring);
-    // Don't take a ring that all processes have left, because taking it could make another process attach to
-    // it.
+    // Don't take a ring that all processes have left. Taking it could cause another process to attach to the
+    // abandoned ring.
     if ring.has_ended() || ring.is_left() {
         return Ok(false);
     }
@@ -201,8 +201,8 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         {
             return Ok(false);
         }
-        // Stages that are still running are about to end. Also, an inspector that has the ring open for a
-        // moment must not prevent it from being discarded.
+        // Any stages that are still running are about to exit. An inspector may also have the ring open
+        // briefly, and that must not prevent discarding the ring.
         let stays = !options.discard && (unhandled.is_some() && !runs || differs.is_some());
         if stays || begun.elapsed() > HANDOVER_TIMEOUT {
             break unhandled;
@@ -234,15 +234,15 @@ where
     W: Wait,
 {
     let (topology, has_producer, ring) = (pipeline.topology(), wanted.producer, || segment.name.clone());
-    // SAFETY: the ring was created with the same declaration and the same layout of events, and these are
-    // shareable.
+    // SAFETY: the ring was created with the same declaration and the same event layout, and the events are
+    // `Shareable`.
     let placed = unsafe { pipeline.place(Arc::clone(segment) as _, wanted) };
     let mut placed = placed.map_err(|error| refused(segment, error))?;
     if segment.is_new {
         placed.note_roles();
     } else if let Some((there, here)) = placed.difference() {
-        // The events don't depend on wait strategies and threads, so a new build can resume once the old one
-        // is gone.
+        // Wait strategies and thread settings don't affect the events. A build that changes them can resume
+        // the ring once the old build has exited.
         if !(has_producer && segment.is_alone()) {
             return Err(Error::Differs { ring: ring(), there, here });
         }
@@ -286,8 +286,8 @@ fn check_names(topology: &Topology, options: &Options) -> Result<(), Error> {
     }
 }
 
-/// Refuses to skip a stage that writes: other stages would get its half-written data, and stale values from
-/// earlier laps.
+/// Rejects skipping a stage that writes to events. Other stages would see its half-written data, and stale
+/// values from earlier laps of the ring.
 fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
     for stage in topology.stages.iter().filter(|stage| options.on_death_of(stage.name) == OnDeath::Skip) {
         if let Some(access) = stage.access.iter().find(|access| access.starts_with("&mut ")) {

@@ -1,8 +1,8 @@
 //! Which process owns which part of a ring, and whether it is alive.
 //!
-//! A process gets a seat by taking an exclusive lock on its byte. If it then runs the part, it downgrades to
-//! a shared lock, which keeps others out just as well. A process that is only handling a death therefore
-//! doesn't look like the owner.
+//! A process takes a seat by locking the seat's byte exclusively. If the process then runs that part of the
+//! pipeline, it downgrades to a shared lock, which still keeps other processes from taking the seat. The lock
+//! type thus distinguishes the seat's owner from a process that is only cleaning up after a dead owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,11 +18,11 @@ use crate::locks::{self, Lock};
 use crate::options::OnDeath;
 use crate::point;
 
-/// How long another process may hold the lock on a dead process's seat before it updates the seat's state.
+/// The maximum time that another process may take to update a dead process's seat after locking it.
 const DEATH_HANDLING_GRACE: Duration = Duration::from_millis(50);
 
-/// A seat's contents before this process took it. A failed start restores them, so that it doesn't hide a
-/// death.
+/// A seat's contents before this process took the seat. A failed start restores them, so that the previous
+/// owner's death can still be detected.
 #[derive(Clone, Copy)]
 pub(super) struct Before {
     state: SeatState,
@@ -39,8 +39,8 @@ impl Segment {
         let begun = Instant::now();
         while !self.try_take(seat, SeatState::Taken)? {
             let held = self.seat(seat);
-            // Another process may be leaving, handling a death, or skipping events on behalf of the dead
-            // process.
+            // Another process may be leaving, cleaning up after a dead process, or skipping events on that
+            // process's behalf.
             let is_kept = held.state() != SeatState::Taken || has_ended(held.pid.load(Ordering::Relaxed));
             if begun.elapsed() > if is_kept { HANDOVER_TIMEOUT } else { DEATH_HANDLING_GRACE } {
                 return Err(Error::Owned { ring: self.name.clone(), owner: self.owner(seat) });
@@ -126,8 +126,8 @@ impl Segment {
             .any(|seat| matches!(locks::held(&self.file, seat), Ok(Some(Lock::Alone))))
     }
 
-    /// Returns what happens now that the process of this seat has died. If that death has ended the pipeline,
-    /// no other stage of the same process waits for a restart.
+    /// Returns the policy to apply now that this seat's process has died. If the death has ended the
+    /// pipeline, the other stages of that process don't wait for a restart either.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
         // Relaxed: the caller has loaded the seat's state, which acquires.
         let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);

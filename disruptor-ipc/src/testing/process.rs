@@ -112,8 +112,8 @@ impl Part {
         &self.0.name
     }
 
-    /// Reports that a handler has received this event, with the text to record in the trace. In ordered runs
-    /// it waits until a step lets the handler proceed. Call it first in the handler.
+    /// Reports that a handler has received this event, with the text to record in the trace. In ordered runs,
+    /// this call blocks until a step lets the handler proceed. Call it at the start of the handler.
     pub fn handle(&self, sequence: Sequence, said: impl Display) {
         if !self.0.is_free {
             let mut state = self.state();
@@ -126,8 +126,8 @@ impl Part {
         say(Event::Handled { first: sequence, said: vec![said.to_string()] });
     }
 
-    /// Plays the part until the stream ends: creates the ring and publishes events that `write` fills, or
-    /// attaches the stage. `write` also gets the sequence of the event.
+    /// Runs this part until the stream ends. The producer's part creates the ring and publishes events, which
+    /// `write` fills in. A stage's part attaches to the ring. `write` also receives the event's sequence.
     ///
     /// # Panics
     /// If the pipeline fails, so that the process exits with an error.

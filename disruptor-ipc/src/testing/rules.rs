@@ -154,7 +154,8 @@ fn nothing_lost(ring: &[Entry], slots: usize) -> Result<(), String> {
             _ => {}
         }
     }
-    // Only stages that have ended must have everything. The producer's last reports may come after theirs.
+    // Only stages that have ended must have received every event. The producer's last reports may arrive
+    // after the stages' reports.
     for Entry { process, event, .. } in ring {
         let next = handled.get(process.as_str()).map(|(_, next)| *next);
         if *event == Event::Ended && process != PRODUCER && next.is_some_and(|next| next < published) {

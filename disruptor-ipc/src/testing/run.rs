@@ -204,8 +204,9 @@ impl Run<'_> {
         self.collect()
     }
 
-    /// Stops a process at a moment when it holds no other part. A process that is stopped while it handles a
-    /// death blocks the restart, so the trace would depend on timing.
+    /// Stops a process at a moment when it holds no other part's seat. If a process were stopped while
+    /// cleaning up after a dead process, it would block that process's restart, and the trace would depend on
+    /// timing.
     fn stop(&mut self, name: &str) -> Result<Outcome, Error> {
         self.live(name)?.stop(true)?;
         self.member(name)?.did(Event::Stopped);

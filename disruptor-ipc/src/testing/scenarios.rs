@@ -4,7 +4,8 @@ use super::FaultTest;
 use super::schedule::{Condition, PRODUCER, Schedule, Step};
 use crate::Status;
 
-/// A class of failures. Its schedule checks first that the failure happens, and then what must follow.
+/// A class of failures. Its schedule first checks that the failure occurs, and then checks the expected
+/// consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Scenario {

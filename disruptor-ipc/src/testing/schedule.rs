@@ -12,7 +12,7 @@ pub const PRODUCER: &str = "producer";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Nothing happens but what a step asks for, so that two runs have the same trace. Handlers that report
+    /// Processes act only when a step tells them to, so two runs produce the same trace. Reporting handlers
     /// wait for [`Step::Handle`].
     Ordered,
     /// Events flow all the time, and faults hit the processes wherever they are.

@@ -33,8 +33,8 @@ fn stored(folder: &Path) -> Vec<u64> {
 
 fn ignore(_: &u64, _: i64, _: bool) {}
 
-/// Dies at the end of a batch that reaches this event: after the journal has stored the batch, and before the
-/// stage advances.
+/// Kills the process at the end of the batch that reaches this event. At that point the journal has stored
+/// the batch, but the stage's cursor hasn't advanced.
 fn die_at(last: u64, event: u64, end_of_batch: bool) {
     if end_of_batch && event >= last {
         std::process::exit(0);

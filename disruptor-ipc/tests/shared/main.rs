@@ -1,4 +1,4 @@
-//! Tests that can share a process. The tests next to this directory need features, or observe their own
+//! Tests that can share a process. The tests outside this directory need Cargo features, or inspect their own
 //! process.
 #![cfg(target_os = "linux")]
 

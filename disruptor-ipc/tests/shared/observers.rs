@@ -1,5 +1,5 @@
-//! Observers join and leave while the pipeline runs. Most run on threads here: the tap and its readers share
-//! nothing but the file, as processes do.
+//! Observers join and leave while the pipeline runs. Most of these tests use threads instead of processes.
+//! That is equivalent, because a tap and its readers share only the file.
 
 use std::thread;
 use std::time::Duration;

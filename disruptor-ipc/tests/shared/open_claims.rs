@@ -1,4 +1,5 @@
-//! A process with several producers dies while one of them writes. Nobody may wait for that event forever.
+//! A process with several producers dies while one producer is writing an event. No stage may wait forever
+//! for that event.
 
 use std::sync::mpsc::{self, Receiver};
 use std::thread;

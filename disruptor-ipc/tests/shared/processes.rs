@@ -1,5 +1,5 @@
-//! A pipeline whose stages run in several processes. Each test starts its other processes from this program:
-//! it runs the test `part` in them, which plays the part that the environment names.
+//! Tests a pipeline whose stages run in several processes. Each test starts copies of this test binary that
+//! run the test `part`. An environment variable tells each copy which role to play.
 
 use std::time::Duration;
 
@@ -478,7 +478,8 @@ fn stage_that_died_while_it_wrote_gets_valid_events_again() {
     });
 }
 
-/// Nobody has published, and one stage never attached. The stage must not mistake the old ring for the new one.
+/// No event was published, and one stage never attached. That stage must not mistake the old ring for the new
+/// ring.
 #[test]
 fn ring_that_was_given_up_before_the_first_event_is_replaced() {
     within("ring that was given up before the first event is replaced", || {

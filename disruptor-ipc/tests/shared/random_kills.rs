@@ -1,5 +1,5 @@
-//! Kills the processes of a pipeline with stages of every kind at random moments, while the pipeline runs.
-//! The last stage lives on, and checks each event. `KILLS=10000` makes the run longer.
+//! Kills the processes of a running pipeline at random moments. The pipeline has stages of every kind. The
+//! last stage is never killed, and checks each event. Set `KILLS=10000` for a longer run.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

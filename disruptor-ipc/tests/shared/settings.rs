@@ -1,5 +1,5 @@
-//! The settings of a declaration mean the same in several processes as in one. Both ends of each ring are in
-//! this process, each with a mapping and locks of its own.
+//! A declaration's settings have the same effect across processes as in a single process. Both ends of each
+//! ring run in this process, with separate mappings and locks.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;

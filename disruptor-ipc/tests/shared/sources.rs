@@ -1,5 +1,5 @@
-//! Several producer processes, each with a ring of its own, feed one pipeline. One of them is killed and
-//! restarted again and again.
+//! Several producer processes feed one pipeline, each through its own ring. One producer is repeatedly killed
+//! and restarted.
 
 use std::sync::mpsc;
 use std::thread;

@@ -1,4 +1,4 @@
-//! Snapshots, metrics and pollers in each process of a pipeline: all see the stages of all processes.
+//! In every process of a pipeline, snapshots, metrics and pollers must see the stages of all processes.
 
 use crate::common::{LIMIT, Other, folder, options, played};
 use disruptor_ipc::{Elsewhere, Options, Processes, Ring, Snapshot};

@@ -127,8 +127,8 @@ pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64);
 /// Reads a journal for a writer that holds its lock, and makes sure that all of its frames are on the disk.
 ///
 /// # Errors
-/// [`Error::Damaged`] if no crash explains its end, in which case nothing is changed. [`Error::Io`] and
-/// others.
+/// [`Error::Damaged`] if a crash can't explain the state of the journal's tail. In that case no file is
+/// changed. [`Error::Io`] and others.
 pub(crate) fn survey_to_write(directory: &Directory, check: Check) -> Result<Survey, Error> {
     survey(directory, check, &mut |_| {}, Settle::Write)?.whole()
 }
@@ -168,8 +168,8 @@ impl Survey {
     }
 }
 
-/// Reads a journal that a writer may have open. Apparent damage may be a write in progress, so it counts only
-/// if a second read finds it at the same position.
+/// Reads a journal that a writer may have open. A write in progress can look like damage, so damage is
+/// reported only if a second read finds it at the same position.
 ///
 /// # Errors
 /// [`Error`]
@@ -193,7 +193,8 @@ pub(crate) fn survey_settled(
     Ok(survey)
 }
 
-/// The segments, each with what was found at its first frame's offset, and the damage that ended the list.
+/// The segments, each with the result of reading its first frame. Also holds the damage that ended the list,
+/// if any.
 type Opened = (Vec<(SegmentReader, Stand)>, Option<Box<Damage>>);
 
 /// Opens the segments up to the first one that doesn't belong to this journal.
@@ -288,8 +289,8 @@ fn survey(
     Ok(Survey { journal, segments, beyond, chain, torn, damage })
 }
 
-/// Accepts older segments without reading them, as far as they were durable when the last segment began.
-/// Returns their number.
+/// Skips reading the older segments that were already durable when the last segment began. Returns the number
+/// of skipped segments.
 fn skip(
     readers: &[(SegmentReader, Stand)],
     chain: &mut Chain,
@@ -331,8 +332,8 @@ fn skip(
     Ok(last)
 }
 
-/// Follows the chain through a segment again, up to its known end, for callers that need the frames' content.
-/// Returns the segment's reader.
+/// Rereads a segment's frames up to its known end, for callers that need their contents. Returns the
+/// segment's reader.
 pub(crate) fn follow(
     segment: &Surveyed,
     chain: &mut Chain,

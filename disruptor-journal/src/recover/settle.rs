@@ -12,15 +12,15 @@ use crate::storage::{self, BLOCK, Direct, Entry};
 /// How to determine which of the last frames are on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Settle {
-    /// Rewrite them, so that all of them are on disk. Only a writer, which holds the journal's lock, may do
-    /// this.
+    /// Rewrite the frames, so that they are all on disk. Only a writer may do this, because it holds the
+    /// journal's lock.
     Write,
     /// Read them from the disk. This changes nothing.
     Read,
 }
 
 impl Settle {
-    /// Follows the doubtful part of the chain once more, with the frames that are on the disk.
+    /// Rereads the part of the chain that may not be durable, using only the frames that are on the disk.
     ///
     /// # Errors
     /// [`Error::Io`]
@@ -47,8 +47,8 @@ impl Settle {
             }
             Self::Read if walk.has_doubtful_events() => {
                 let (shown, doubtful) = (walk.end(), walk.doubtful().collect::<Vec<_>>());
-                // The first sync may report an earlier write that failed. A live writer's own sync reports
-                // it, too.
+                // The first sync may report an earlier write failure. This doesn't hide the failure from a
+                // live writer, whose own sync also reports it.
                 let sync = |reader: &SegmentReader| storage::sync(reader.file(), reader.path(), "doubtful");
                 let is_synced = |(place, _): &(usize, _)| {
                     sync(&readers[*place].0).or_else(|_| sync(&readers[*place].0)).is_ok()
@@ -82,19 +82,20 @@ fn drop_from_memory(reader: &SegmentReader, range: Range<u64>) {
 /// Rewrites part of a file with its current contents, and syncs it.
 fn write_again(path: &Entry, range: Range<u64>) -> Result<(), Error> {
     let file = storage::open(path)?;
-    // Bypass the page cache where possible: `storage::drop_from_memory` explains what may be wrong with it.
+    // Bypass the page cache where possible. `storage::drop_from_memory` explains why cached pages may be
+    // wrong.
     let direct = Direct::open(path);
     let block = BLOCK as u64;
     let (mut at, end) = (range.start / block * block, range.end.next_multiple_of(block));
-    // A direct write evicts every group of pages that it touches, so the whole group is read first.
+    // A direct write evicts every page group (folio) that it touches, so read the whole group first.
     let group = storage::largest_group();
     let mut bytes = Buffer::zeroes(group.min(end - at) as usize);
     while at < end {
         let piece = &mut bytes[..(group - at % group).min(end - at) as usize];
         file.read_exact_at(piece, at).map_err(Error::io("read", path))?;
         if let Err(error) = storage::write_to(&file, direct.as_ref(), path, "recovered", piece, at) {
-            // The direct write has evicted the bytes. Put them back in the cache, because the disk may accept
-            // them next time.
+            // The direct write has evicted these bytes. Put them back into the page cache, because a later
+            // attempt to write them may succeed.
             let _ = file.write_all_at(piece, at);
             return Err(error);
         }

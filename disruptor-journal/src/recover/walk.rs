@@ -1,8 +1,8 @@
 //! Follows the chain of frames from segment to segment, and tracks which part of it may not be on disk.
 //!
-//! The disk may have less than reading the file suggests: when Linux cannot write a page, it reports the
-//! error to one sync and marks the page clean. Reads still return the page, and later syncs succeed. Only
-//! data that a later frame declares durable is known to be on disk.
+//! Reading a file may return data that isn't on the disk. When Linux cannot write a page, it reports the
+//! error to one sync and marks the page clean. Reads still return the page, and later syncs succeed. Data is
+//! known to be on disk only if a later frame declares it durable.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,15 +34,16 @@ pub(super) struct Walk {
     pub(super) chain: Chain,
     /// The offset in the last segment at which the next frame is expected.
     pub(super) at: u64,
-    /// Events from this sequence on do not count: nobody knows whether they are on the disk.
+    /// Events from this sequence on are ignored, because they may not be on the disk.
     limit: Sequence,
-    /// Positions that may come after the last durable frame, in order. Everything before the first of them is
-    /// durable.
+    /// The positions that may lie after the last durable frame, in order. All data before the first position
+    /// is durable.
     doubtful: VecDeque<Point>,
 }
 
 impl Walk {
-    /// Begins at the first frame of this reader's segment, after `segments`, which are durable.
+    /// Starts at the first frame of this reader's segment. `segments` are the earlier segments, which are
+    /// durable.
     pub(super) fn new(mut segments: Vec<Surveyed>, chain: Chain, reader: &SegmentReader) -> Self {
         segments.push(Surveyed::begin(reader, &chain));
         Self { segments, chain, at: segment::HEAD, limit: Sequence::MAX, doubtful: VecDeque::new() }
@@ -105,8 +106,8 @@ impl Walk {
         self.chain.durable < self.chain.next()
     }
 
-    /// The parts of the chain that may exist only in the page cache, with the indexes of their segments.
-    /// There is at least one.
+    /// The parts of the chain that may exist only in the page cache, with the indexes of their segments. The
+    /// list is never empty.
     pub(super) fn doubtful(&self) -> impl Iterator<Item = (usize, Range<u64>)> {
         let last = self.segments.len() - 1;
         let (first, at) = self.doubtful.front().map_or((last, self.at), |point| (point.segment, point.at));
@@ -121,14 +122,15 @@ impl Walk {
         (self.segments.len(), self.at)
     }
 
-    /// Follows the doubtful part once more, up to the last event that is known to be on the disk.
+    /// Rereads the part of the chain that may not be durable, up to the last event that is known to be on the
+    /// disk.
     pub(super) fn follow_known(&mut self, readers: &mut [(SegmentReader, Stand)]) -> Result<(), Error> {
         self.limit = self.chain.durable;
         self.follow_again(readers, false)
     }
 
-    /// Follows the doubtful part once more, reading through the page cache, or from the disk if `directly` is
-    /// true.
+    /// Rereads the part of the chain that may not be durable. Reads from the disk if `directly` is true, and
+    /// otherwise through the page cache.
     pub(super) fn follow_again(
         &mut self,
         readers: &mut [(SegmentReader, Stand)],

@@ -59,7 +59,8 @@ struct Open {
 }
 
 impl Replay {
-    /// Reads the events from `from` to `end`. With a `writer`, retention keeps the segments meanwhile.
+    /// Reads the events from `from` to `end`. If `writer` is given, retention keeps the segments during the
+    /// replay.
     pub(crate) fn new(
         segments: &[Surveyed],
         from: Sequence,
@@ -73,7 +74,8 @@ impl Replay {
         if from > end {
             return Err(Error::Beyond { wanted: from, next: end });
         }
-        // The last segment that begins at or before `from`. An empty one may begin there, too.
+        // Find the last segment that begins at or before `from`. An empty segment may begin at the same
+        // sequence.
         let place = segments.partition_point(|segment| segment.first <= from).saturating_sub(1);
         let mut segments: Vec<_> = segments[place..].to_vec();
         let pin = writer.map(|shared| {

@@ -63,7 +63,8 @@ impl Resuming {
         Self { held, next, handed: None, placed: next, encoded: Buffer::new() }
     }
 
-    /// Joins two replays of the same events: one for the journal's stage, one for the caller.
+    /// Links two replays of the same events. One replay is for the journal's stage, and the other is for the
+    /// caller.
     pub(crate) fn replayed(held: Replay, mut replay: Replay) -> (Self, Replay) {
         let from = held.next_sequence();
         let handed = Arc::new(Handed { from, read: from.into(), placed: from.into() });
@@ -85,11 +86,11 @@ impl Resuming {
         self.handed.as_ref().is_some_and(|handed| handed.from == self.next)
     }
 
-    /// Checks that an event is the expected one. `slot` is its sequence in the ring, if the stage knows that.
-    /// Returns true after the last one.
+    /// Checks that an event matches the next stored event. `slot` is the event's sequence in the ring, if the
+    /// stage knows it. Returns true after the last stored event.
     ///
-    /// An event that the replay has decoded into its slot needs no comparison, so a newer build may encode it
-    /// differently.
+    /// An event that the replay itself has decoded into its slot isn't compared. This allows a newer build to
+    /// encode the event differently.
     pub(crate) fn pass(
         &mut self,
         slot: Option<Sequence>,

@@ -1,8 +1,8 @@
 //! Writes that bypass the page cache (`O_DIRECT`). They take a tenth of the CPU time, because nothing is
 //! copied, and the disk starts writing immediately.
 //!
-//! Memory address, file offset and length must all be multiples of a block. Other bytes go through the cache,
-//! and so does everything on a file system that rejects direct writes.
+//! The memory address, file offset and length must all be multiples of the block size. Unaligned writes go
+//! through the page cache. So do all writes on a file system that rejects direct I/O.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +24,7 @@ pub(crate) fn to_block(bytes: &[u8]) -> usize {
 #[derive(Debug)]
 pub(crate) struct Direct {
     file: File,
-    /// True once the file system has rejected a direct write. None is attempted after that.
+    /// True once the file system has rejected a direct write. No further direct writes are attempted.
     refused: AtomicBool,
 }
 
