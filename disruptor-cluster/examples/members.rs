@@ -5,8 +5,9 @@
 //! cargo run -p disruptor-cluster --example members -- second 127.0.0.1:7002 127.0.0.1:7001
 //! ```
 //!
-//! The third argument is a node to join. Enter makes a node leave gracefully, and Ctrl-C simulates a crash:
-//! watch how the other node reports each. To run on several machines, set the same `CLUSTER_SECRET` on all.
+//! The third argument is the address of a node to join. Press Enter to make a node leave gracefully, or
+//! Ctrl-C to simulate a crash, and watch how the other node reports the two cases. To run on several
+//! machines, set the same `CLUSTER_SECRET` on all of them.
 
 use std::io;
 use std::thread;

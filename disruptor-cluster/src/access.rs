@@ -40,8 +40,9 @@ pub fn hide_login(address: &str) -> String {
     }
 }
 
-/// Returns the scheme with its `://`, the login, and the rest. Unlike a URL parser, this allows `/`, `#` and
-/// `@` in passwords, which would otherwise end up in the host name and leak into errors.
+/// Splits a URL into the scheme (including `://`), the credentials, and the rest. Unlike a URL parser, this
+/// allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be parsed as the host name
+/// and leak into error messages.
 fn split(address: &str) -> (&str, Option<&str>, &str) {
     let is_scheme = |end: &usize| address[..*end].bytes().all(|byte| byte.is_ascii_alphabetic());
     let (scheme, rest) = address.split_at(address.find("://").filter(is_scheme).map_or(0, |end| end + 3));
@@ -52,7 +53,7 @@ fn split(address: &str) -> (&str, Option<&str>, &str) {
 }
 
 impl Access {
-    /// Returns the URLs without their credentials, and connect options with them. The NATS client ignores
+    /// Moves the credentials from the URLs into connect options, and returns both. The NATS client ignores
     /// credentials in a URL.
     pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
         let (mut servers, mut first_login) = (Vec::new(), None);

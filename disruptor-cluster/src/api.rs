@@ -12,7 +12,8 @@ use crate::{Cluster, Error};
 const ENABLE: &str = "start nats-server with `--jetstream`, and give the account `jetstream: enabled`";
 
 impl Cluster {
-    /// Sends a request. The inner error is JetStream's error response, for callers that expect certain ones.
+    /// Sends a request. The inner error is JetStream's error response, so that callers can handle the errors
+    /// they expect.
     pub(crate) async fn call_api<T: DeserializeOwned>(
         &self,
         action: &'static str,

@@ -6,7 +6,8 @@ use std::thread;
 use tokio::runtime::Handle;
 
 /// Calls a function that starts, blocks on or drops a tokio runtime. Tokio panics if that happens inside
-/// another runtime, so in that case the call runs on a separate thread while the caller waits.
+/// another runtime. Inside a runtime, the function therefore runs on a separate thread while the caller
+/// waits.
 #[doc(hidden)]
 pub fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
     if Handle::try_current().is_err() {

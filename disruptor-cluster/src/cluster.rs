@@ -51,7 +51,8 @@ struct Link {
     nearest: Option<String>,
     /// Why there is no connection, with a hint if the cause is permanent.
     fault: Option<(String, Option<&'static str>)>,
-    /// The last permission violation that NATS reported. Such requests get no response.
+    /// The last permission violation that NATS reported. A request that violates permissions gets no
+    /// response.
     denial: Option<(String, Instant)>,
 }
 
@@ -165,8 +166,8 @@ impl Cluster {
         &self.settings
     }
 
-    /// Returns the number of NATS replicas for each stream. Send a request first: whether the server is
-    /// clustered is known only after it has responded.
+    /// Returns the number of NATS replicas for each stream. Send a request before calling this, because the
+    /// client only knows whether the server is clustered after the server has responded.
     pub(crate) fn replicas(&self) -> usize {
         let is_cluster = self.client.server_info().cluster.is_some();
         self.settings.replicas.unwrap_or(if is_cluster { 3 } else { 1 })
@@ -286,8 +287,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // The last handle may be dropped by one of the runtime's own threads, which can't wait for
-        // themselves.
+        // The last handle may be dropped on one of the runtime's own threads, which must not block on the
+        // runtime's shutdown.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -69,7 +69,8 @@ impl Cluster {
         Ok(self.list(None)?.slots.into_iter().filter_map(declared).collect())
     }
 
-    /// Whether a pipeline was declared and then deleted. This is false if NATS has lost its data since.
+    /// Whether a pipeline was declared and then deleted. Returns false if NATS has lost its data since the
+    /// deletion.
     ///
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't respond.

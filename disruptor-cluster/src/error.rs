@@ -64,7 +64,8 @@ pub enum Error {
          docs/operating/replication.md, \"When all NATS data is lost\""
     )]
     Log,
-    /// Too few replicas respond to acknowledge events, or to determine which has the longest history.
+    /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest
+    /// history can't be determined.
     #[error(
         "too few replicas answer; check that the servers {} run and reach NATS. If they are lost for good, \
          run `disruptor cluster resolve {pipeline}` on the server with the most events",

@@ -1,8 +1,8 @@
 //! Event streams on more than one machine.
 //!
 //! [`membership`] discovers the other nodes by gossip, detects failures, and tracks which node runs which
-//! pipelines. [`replication`] replicates a stream to other nodes through NATS JetStream; one of them takes
-//! over if the leader fails.
+//! pipelines. [`replication`] replicates a stream to other nodes through NATS JetStream. One of those nodes
+//! takes over if the leader fails.
 
 mod access;
 mod api;

@@ -107,8 +107,8 @@ impl Cluster {
         })
     }
 
-    /// Whether the list shows that the pipeline with this id was deleted or replaced. A lost list proves
-    /// neither.
+    /// Whether the pipeline list shows that the pipeline with this id was deleted or replaced. If the list
+    /// itself was lost, it is no evidence of either.
     pub(crate) async fn is_gone(&self, name: &str, id: u64) -> Result<bool, Error> {
         if self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_none() {
             return Ok(false);
@@ -155,7 +155,7 @@ impl Cluster {
         }
     }
 
-    /// Writes a key, and notifies the other nodes. Returns false if another change came first.
+    /// Writes a key, and notifies the other nodes. Returns false if a concurrent write changed the key first.
     async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
         self.connected(action).await?;
         let subject = list_subject(self.settings(), key);

@@ -34,8 +34,8 @@ impl Listing {
         Self { has_events: false, ..Self::of_replica(fastrand::u64(1..), "") }.changed_to(definition)
     }
 
-    /// Returns a listing for a replica that has none stored. Its definition ranks as the oldest, and it is
-    /// assumed to have events.
+    /// Returns a listing for a replica that has no stored listing. The definition ranks as the oldest, and
+    /// the pipeline is assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
         Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
@@ -71,7 +71,8 @@ pub struct Slot {
     pub content: Content,
     /// When the entry was written, by the clock of NATS, in microseconds since 1970.
     pub written_micros: u64,
-    /// Whether an earlier release wrote the listing. Those don't record whether there are events.
+    /// Whether an earlier release wrote the listing. Earlier releases don't record whether the pipeline has
+    /// events.
     pub is_legacy: bool,
     pub(crate) revision: u64,
 }
@@ -112,7 +113,8 @@ pub struct List {
     pub tombstones: BTreeSet<(String, u64)>,
     /// When NATS created the list, in microseconds since 1970.
     pub created_micros: u64,
-    /// The number of keys, and the number and time of the last change. A rollback alters them, too.
+    /// The number of keys, and the revision and time of the last change. A rollback also changes these
+    /// values.
     pub(crate) version: (u64, u64, i128),
 }
 

@@ -1,4 +1,5 @@
-//! Creates the JetStream streams that hold the logs and the list, and keeps their settings right.
+//! Creates the JetStream streams that hold the logs and the pipeline list, and keeps their settings up to
+//! date.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +22,12 @@ const SILENCE_NANOS: u64 = 10_000_000_000;
 pub(crate) const PARALLEL_REQUESTS: usize = 16;
 
 impl Cluster {
-    /// Opens the log of a pipeline, or creates it unless the list says that the pipeline is gone.
+    /// Opens a pipeline's log. Creates the log if it is missing, unless the pipeline list shows that the
+    /// pipeline was deleted or replaced.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         self.open_log(pipeline, id).await.map_err(|error| match error {
-            // A restarting server also rejects requests briefly, so treat this as transient: replicas stay
-            // open during an outage.
+            // A restarting server also rejects requests briefly. Treat the error as transient, so that
+            // replicas stay open during an outage.
             Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
             error => error,
         })
@@ -58,7 +60,8 @@ impl Cluster {
         self.context().get_stream(name).await.map_err(|error| self.unanswered(ACTION, error))
     }
 
-    /// Creates the log of a pipeline that is about to be declared, which shows whether NATS has room for it.
+    /// Creates the log of a pipeline that is about to be declared. This checks early whether NATS has room
+    /// for the log.
     ///
     /// # Errors
     /// Returns [`Error::NoRoom`] if NATS has no room, and otherwise as [`list`](Self::list).
@@ -147,7 +150,8 @@ impl Cluster {
         self.add_stream(ACTION, &config).await?.map_err(|error| explain(ACTION, &error))
     }
 
-    /// Creates the list as a key-value bucket. The client's own function hides why that fails.
+    /// Creates the pipeline list as a key-value bucket. The NATS client's function for this isn't used,
+    /// because it hides the cause of a failure.
     pub(crate) async fn add_list(&self) -> Result<(), Error> {
         const ACTION: &str = "create the list of pipelines";
         let mut config = Config {
@@ -205,8 +209,8 @@ impl Cluster {
     }
 }
 
-/// Whether the stream's leader hears from this replica. NATS is slow to mark a killed server as offline, and
-/// reports a silence of 0 for one that it has never heard from.
+/// Whether this NATS replica is in contact with the stream's leader. NATS is slow to mark a killed server as
+/// offline, and reports an inactive time of 0 for a server that has never responded.
 fn is_online(replica: &Value) -> bool {
     let silence = replica["active"].as_u64().unwrap_or(0);
     replica["offline"] != true && silence < SILENCE_NANOS && (silence > 0 || replica["current"] == true)

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 /// The maximum step between two readings. The thread reads the clock more often than this.
 const MAX_STEP: Duration = Duration::from_millis(500);
 
-/// Counts only the time in which the node could receive packets. Otherwise, after a suspension, a node would
-/// declare others dead before reading their responses.
+/// A clock that counts only the time during which the node could receive packets. Otherwise a node that was
+/// suspended would declare other nodes dead before reading their responses.
 pub(super) struct Clock {
     read: Instant,
     now: Duration,

@@ -108,7 +108,7 @@ impl Inner {
     fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut datagrams = Vec::new();
         for (address, packet) in self.node.take_outgoing() {
-            // Without a secret, nothing leaves this machine, whatever address a packet names.
+            // If no secret is configured, never send to another machine, whatever address a packet contains.
             let allowed = self.seal.encrypts() || address.ip().is_loopback();
             match self.seal.close(&packet).filter(|_| allowed) {
                 Some(datagram) => datagrams.push((address, datagram)),
@@ -158,7 +158,8 @@ impl Shared {
         }
         let (mut sent, mut bytes, mut unsent) = (0, 0, 0);
         for (address, datagram) in &datagrams {
-            // SWIM retransmits what matters, so a full buffer or a missing route is only counted.
+            // SWIM retransmits important messages, so send errors such as a full buffer or a missing route
+            // are only counted.
             match self.socket.send_to(datagram, address) {
                 Ok(_) => (sent, bytes) = (sent + 1, bytes + datagram.len() as u64),
                 Err(_) => unsent += 1,
@@ -216,8 +217,8 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Keeps resolving the seeds while the node is searching for others. It holds no reference to the node during
-/// a lookup, so slow DNS doesn't delay shutdown.
+/// Keeps resolving the seeds while the node is searching for peers. This holds no reference to the node
+/// during a lookup, so slow DNS doesn't delay shutdown.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {

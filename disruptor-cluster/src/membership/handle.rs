@@ -16,8 +16,8 @@ use super::{Error, Members, Pipeline, Secret, Settings, Traffic};
 
 /// A node of a cluster: a thread that exchanges packets with the other nodes.
 ///
-/// Dropping it stops the thread without notice, so the other nodes eventually declare this one dead. Call
-/// [`leave`](Self::leave) first to notify them.
+/// Dropping the handle stops the thread without notifying the other nodes, so they eventually declare this
+/// node dead. Call [`leave`](Self::leave) first to notify them.
 pub struct Membership {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -142,10 +142,11 @@ impl Membership {
         self.shared.act(|inner, _| inner.node.services_mut().remove(name));
     }
 
-    /// Replaces the secrets. The first one encrypts from now on; all are accepted for decryption.
+    /// Replaces the secrets. The first secret is used for encryption from now on. All secrets are accepted
+    /// for decryption.
     ///
-    /// To change the secret of a running cluster, add the new one at the end on all nodes, then put it first
-    /// on all nodes, then remove the old one.
+    /// To rotate the secret of a running cluster, first append the new secret on all nodes. Then move it to
+    /// the front on all nodes. Finally, remove the old secret.
     pub fn set_secrets(&self, secrets: &[Secret]) -> Result<(), Error> {
         if let Some(address) = self.exposed.filter(|_| secrets.is_empty()) {
             return Err(Error::Unprotected { address });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     /// A random number, fixed for the life of the process. It is the first field, so that most comparisons
-    /// stop here.
+    /// don't need the other fields.
     pub(super) session: u64,
     /// Orders the identities with the same name: the newest wins.
     pub(super) generation: u64,
@@ -36,8 +36,9 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = u64;
 
-    /// Returning `None` keeps the library from renewing the identity automatically. Two nodes with the same
-    /// name would otherwise replace each other forever; instead, the node first checks who has its name.
+    /// Returning `None` keeps the library from renewing the identity automatically. With automatic renewal,
+    /// two nodes with the same name would keep replacing each other. Instead, the node first checks whether
+    /// another node uses its name.
     fn renew(&self) -> Option<Self> {
         None
     }

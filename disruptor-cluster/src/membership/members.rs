@@ -44,8 +44,8 @@ pub struct Pipeline {
     pub epoch: u64,
     /// How many events the node is behind the leader.
     pub lag: u64,
-    /// Whether the node takes part in rebalancing: as a leader it would hand over, and as a standby it would
-    /// take over.
+    /// Whether the node takes part in rebalancing, by handing over pipelines that it leads and taking over
+    /// pipelines for which it is a standby.
     pub is_movable: bool,
 }
 
@@ -118,8 +118,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Returns the active node that leads this pipeline. If several claim to, the one with the latest epoch
-    /// wins.
+    /// Returns the active node that leads this pipeline. If several nodes claim leadership, the node with the
+    /// latest epoch wins.
     pub fn leader(&self, pipeline: &str) -> Option<&Member> {
         let leading = self.list.iter().filter(|member| member.is_active()).filter_map(|member| {
             let pipeline = member.pipeline(pipeline).filter(|pipeline| pipeline.role == Role::Leader)?;

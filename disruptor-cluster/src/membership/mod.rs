@@ -1,7 +1,7 @@
 //! Which nodes belong to the cluster, whether they are alive, and which pipelines they run.
 //!
-//! Nodes discover each other by gossip over UDP (SWIM): each node probes another at every interval, and
-//! piggybacks updates on its packets. This needs no other service, and no leader.
+//! Nodes discover each other by gossip over UDP (SWIM). In every interval, each node probes one other node,
+//! and piggybacks updates on its packets. This needs no external service and no leader.
 //!
 //! ```
 //! use disruptor_cluster::membership::{Membership, Pipeline, Role, Settings};

@@ -32,8 +32,9 @@ pub(super) const OVERHEAD: usize = SEAL + HEAD + 8;
 
 /// The formats that a node writes and reads.
 ///
-/// A release that introduces a format reads it, but still writes the previous one. The next release writes
-/// the new one. So adjacent releases are compatible, and a cluster can be upgraded node by node.
+/// A release that introduces a format can read it, but still writes the previous format. Only the next
+/// release writes the new format. Adjacent releases are therefore compatible, and a cluster can be upgraded
+/// node by node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Formats {
     pub(super) writes: u8,
@@ -164,7 +165,7 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
     Ok(Identity::new(take_text(&mut record)?, address, session, generation, flags & LEFT != 0))
 }
 
-/// The content of a hello and a welcome. Its layout never changes, except that fields may follow.
+/// The payload of a hello or a welcome. Its layout never changes, but new fields may be appended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Greeting {
     /// A number that the response echoes.
@@ -172,7 +173,8 @@ pub(super) struct Greeting {
     pub(super) formats: Formats,
     pub(super) packet_size: usize,
     pub(super) node: Identity,
-    /// In a welcome: the node that the sender knows under the receiver's name, and whether it is active.
+    /// Set in a welcome: the node that the sender has recorded under the receiver's name, and whether that
+    /// node is active.
     pub(super) namesake: Option<(Identity, bool)>,
 }
 

@@ -17,7 +17,8 @@ struct Window {
 pub(super) struct Windows(HashMap<u64, Window>);
 
 impl Windows {
-    /// Returns whether this packet is new. A packet that more than 127 others have overtaken counts as old.
+    /// Returns whether this packet is new. A packet counts as old if more than 127 later packets have
+    /// overtaken it.
     pub(super) fn is_new(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
@@ -34,7 +35,7 @@ impl Windows {
         new
     }
 
-    /// Returns true if there are too many senders to remember, so that the node must begin a new session.
+    /// Returns true if there are too many senders to track. The node must then start a new session.
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= MAX_SENDERS
     }

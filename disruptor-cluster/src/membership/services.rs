@@ -1,8 +1,8 @@
 //! The pipelines of a node, and how other nodes copy them.
 //!
-//! A node numbers the changes to its list. Other nodes get the latest number by gossip, and request the
-//! changes that they lack. So a change costs each node two small packets, and a joining node gets the list in
-//! parts.
+//! A node numbers the changes to its service list. Other nodes receive the latest change number by gossip,
+//! and request the changes they are missing. A change therefore costs each node two small packets. A joining
+//! node fetches the list in chunks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -38,7 +38,8 @@ pub(super) struct Services {
     changed: HashMap<String, u64>,
     /// The number of the last change. Change 1 is the node's own details.
     last: u64,
-    /// The number of the last removal. Removals leave no trace in the list, so older copies must start over.
+    /// The change number of the last removal. The list has no tombstones, so a node with an older copy must
+    /// fetch the whole list again.
     removed: u64,
 }
 
@@ -161,7 +162,7 @@ impl Services {
 pub(super) struct Copied {
     about: Arc<About>,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
-    /// A list that is still arriving. The previous list is shown until this one is complete.
+    /// A list that is only partly received. The previous list stays visible until the new list is complete.
     coming: Option<BTreeMap<String, Pipeline>>,
     have: u64,
     removed: u64,
@@ -181,8 +182,8 @@ impl Copied {
         Ask { have: self.have, removed: self.removed }
     }
 
-    /// Applies a part. Returns whether the copy now has all changes, or `None` if the part is out of
-    /// sequence.
+    /// Applies a chunk of changes. Returns whether the copy is now up to date, or `None` if the chunk is out
+    /// of sequence.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let part = &mut part;
         let (since, removed) = (part.try_get_u64()?, part.try_get_u64()?);

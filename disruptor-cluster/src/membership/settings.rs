@@ -28,7 +28,8 @@ pub struct Settings {
     pub(super) formats: Formats,
 }
 
-/// The minimum packet size. Every IPv4 host accepts it, and it has room for names of 100 characters.
+/// The minimum packet size. Every IPv4 host accepts packets of this size, and they have room for
+/// 100-character names.
 const MIN_PACKET_BYTES: usize = 548;
 const LARGEST_PACKET: usize = 1_400;
 

@@ -205,7 +205,7 @@ impl Network {
         self.now = end;
     }
 
-    /// Runs in steps of 100 ms until something holds, and returns how long that took.
+    /// Advances in steps of 100 ms until the condition holds, and returns the elapsed time.
     fn run_until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) -> Duration {
         let begin = self.now;
         while !holds(self) {

@@ -1,4 +1,4 @@
-//! Nodes of different releases on real sockets. `tests/members.rs` has what programs can see.
+//! Tests nodes of different releases on real sockets. The public API is tested in `tests/members.rs`.
 
 use std::time::Duration;
 

@@ -23,7 +23,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
-/// Returns what was [moved aside](move_aside) from this path and is still there, the oldest first.
+/// Returns the directories that were [moved aside](move_aside) from this path and still exist, oldest first.
 #[must_use]
 pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
     let Ok((parent, prefix)) = split(directory) else { return Vec::new() };

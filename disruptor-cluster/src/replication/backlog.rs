@@ -22,20 +22,21 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Creates the backlog for a log that has this many of the leader's dead letters.
+    /// Creates the backlog, given how many of the leader's dead letters are already in the log.
     pub(super) fn new(dead_letters: Sequence) -> Self {
         Self { dead_letters, ..Self::default() }
     }
 
-    /// Adds what is new, in records of at most about `size` bytes, for a log that keeps `keep` bytes.
+    /// Queues new changes as records of at most about `size` bytes. `keep` is the log's retention in bytes.
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
         self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
-        // Values that are read later cover more, and are queued first: a state must not be ahead of its
-        // position, and no position may pass a dead letter, because a later leader won't handle those events
-        // again.
+        // Values that are read later cover more events, and are queued first. A consumer's state must not be
+        // ahead of its position in the log. A position must not pass a dead letter that isn't in the log yet,
+        // because a later leader won't handle that event again.
         let states = source.new_states()?;
-        // Only a complete position has counts, so the record waits for its events instead of being cut short.
+        // Only an unmodified position has counts. So the record waits until its events are in the log,
+        // instead of being clamped to an earlier sequence.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
@@ -77,7 +78,8 @@ impl Backlog {
         self.records.is_empty()
     }
 
-    /// Removes the first record, unless it refers to events from `sent` on, which must reach the log first.
+    /// Removes the first record, unless it refers to events at or after `sent`. Those events must reach the
+    /// log first.
     pub(super) fn take(&mut self, sent: Sequence) -> Option<Record> {
         if self.records.front()?.needs() <= sent { self.records.pop_front() } else { None }
     }

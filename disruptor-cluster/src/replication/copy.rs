@@ -29,7 +29,7 @@ pub(super) struct StreamCopy<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     Yes,
-    /// It doesn't continue this replica's history. Only a leader can decide which events to keep.
+    /// The record doesn't continue this replica's history. Only a leader can decide which events to keep.
     Foreign,
     /// The files must be changed first.
     After(Next),
@@ -57,7 +57,7 @@ impl<'a> StreamCopy<'a> {
         History { ballot: self.place.rank(), end: self.replica.next_sequence() }
     }
 
-    /// Returns the sequence below which events are known to be acknowledged, and so must be kept.
+    /// Returns the sequence below which all events are known to be acknowledged. These events must be kept.
     pub(super) fn promised(&self) -> Sequence {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
@@ -98,7 +98,7 @@ impl<'a> StreamCopy<'a> {
             }
             None => leader.next,
         };
-        // When this replica rereads old records, the acknowledged events that it must keep are further on in
+        // If this replica is rereading old records, the acknowledged events that it must keep appear later in
         // the log.
         let end = end.max(self.promised());
         if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
@@ -147,7 +147,7 @@ impl<'a> StreamCopy<'a> {
         match record {
             Record::Progress(consumers) => {
                 for progress in consumers {
-                    // A leader that reads its own records again may have a state that is further ahead.
+                    // A leader that rereads its own records may already have a newer state.
                     let is_outdated = self.place.is_leader()
                         && self.replica.saved_up_to(&progress.consumer) > Some(progress.position);
                     if !is_outdated {
@@ -178,8 +178,8 @@ impl<'a> StreamCopy<'a> {
     }
 
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
-        // If this replica has a dead letter that the log lacks, that one and all later ones are resent when
-        // it leads.
+        // If this replica has a dead letter that is missing from the log, it resends that dead letter and all
+        // later ones when it becomes the leader.
         if self.replica.add_dead_letter(stored)? == self.place.dead_letters {
             self.place.dead_letters += 1;
         }
@@ -191,7 +191,8 @@ impl<'a> StreamCopy<'a> {
         if part.offset == 0 {
             self.parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
         }
-        // A replica that missed the first parts keeps its previous state, and the events since that state.
+        // A replica that missed the first chunks of a state keeps its previous state, and all events since
+        // that state.
         let SavedState { consumer, next, bytes } = &mut self.parts;
         if (&*consumer, *next, bytes.len()) != (&part.consumer, part.next, part.offset) {
             return None;

@@ -40,7 +40,8 @@ pub(super) struct Candidate {
     pub(super) own: Standing,
     pub(super) voters: Vec<String>,
     pub(super) is_quorum: bool,
-    /// Whether it still defers to a replica with more events. That replica may never manage to take over.
+    /// Whether this node still defers to a replica with more events. That replica may never succeed in taking
+    /// over.
     pub(super) is_patient: bool,
 }
 
@@ -59,7 +60,8 @@ impl Candidate {
         self.is_quorum && self.voters.len() >= MIN_QUORUM_VOTERS
     }
 
-    /// Collects the responses of the other replicas, until they decide or `timeout` has passed.
+    /// Collects responses from the other replicas until the result of the poll is certain or `timeout` has
+    /// passed.
     pub(super) async fn poll(&self, talk: &Talk, timeout: Duration) -> Vec<Standing> {
         let mut responses: Vec<Standing> = Vec::new();
         let collect = async {
@@ -115,7 +117,8 @@ impl Candidate {
         }
     }
 
-    /// Returns the voters of the new term. Without a quorum to keep, it doesn't wait for absent ones.
+    /// Returns the voters of the new term. If no quorum is required, the term doesn't wait for absent
+    /// replicas.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Vec<String> {
         if self.voters.len() >= MIN_QUORUM_VOTERS {
             return self.voters.clone();
@@ -127,7 +130,8 @@ impl Candidate {
 
 /// Responds to polls, even while the node's own thread is waiting for a poll or for its disk.
 pub(super) async fn respond(talk: Talk, mut standing: watch::Receiver<Standing>) -> Option<()> {
-    // While no replica has a history, nobody listens, and a new pipeline gets its leader without a timeout.
+    // A replica subscribes to polls only once it has a history. A poll for a new pipeline therefore has no
+    // subscribers, and the leader is elected without waiting for a timeout.
     standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
     let mut polls = talk.hear_polls().await.ok()?;
     loop {

@@ -1,5 +1,5 @@
-//! Catches a replica up with the leader when the log can't: the replica is too far behind, or the log was
-//! rebuilt.
+//! Catches a replica up directly from the leader. This is needed if the replica is too far behind for the
+//! log, or if the log was rebuilt.
 //!
 //! The replica compares its events with the leader's, discards those that differ, and fetches the rest.
 
@@ -27,7 +27,8 @@ pub(super) enum Step {
     Joined,
     /// The files must be changed first.
     After(Next),
-    /// From this sequence on, the leader of this term has different events from those acknowledged here.
+    /// Starting at this sequence, the events of this term's leader differ from the acknowledged events on
+    /// this replica.
     Diverged {
         term: u64,
         leader: String,
@@ -80,8 +81,8 @@ impl StreamCopy<'_> {
             let diverged = Step::Diverged { term: term.map_or(0, |term| term.id), leader, from: common };
             return Ok(if is_resolved { Step::After(Next::Reset(0)) } else { diverged });
         }
-        // After a crash, a leader doesn't know its last acknowledgements, and no majority has vouched for
-        // them.
+        // After a crash, a former leader doesn't know which events it last acknowledged, and no majority has
+        // confirmed them.
         let may_be_acknowledged =
             self.is_quorum && self.place.is_leader() && self.place.voters().len() < MIN_QUORUM_VOTERS;
         if common < end && may_be_acknowledged {
@@ -115,7 +116,7 @@ impl StreamCopy<'_> {
         let theirs = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
         let mut high = self.replica.next_sequence().min(theirs);
         let mut low = self.stream.first_sequence()?.min(high);
-        // The events below `low` are the same, and the one at `high` differs or is missing.
+        // Invariant: the events below `low` match, and the event at `high` differs or is missing.
         let (mut end, mut batch) = (high, Batch::default());
         while low < high {
             let mut from = low.max(end - PROBE_EVENTS);
@@ -136,7 +137,8 @@ impl StreamCopy<'_> {
         Ok(high)
     }
 
-    /// Returns the first sequence, the lengths and the bytes of the leader's first events in this range.
+    /// Fetches the leader's first events in this range. Returns their first sequence, their lengths and their
+    /// bytes.
     async fn fetch(
         &self,
         talk: &Talk,

@@ -1,12 +1,13 @@
 //! The log of a replicated stream: a JetStream stream that only one node at a time can write to.
 //!
-//! Each record names its predecessor (`Nats-Expected-Last-Sequence`), and JetStream rejects it if another
-//! node has written since. This fences off a former leader, however long it was away.
+//! Each record carries the number of the previous record (`Nats-Expected-Last-Sequence`). JetStream rejects
+//! the record if another node has written in between. This fences off a former leader, however long it was
+//! disconnected.
 //!
-//! But a former leader may have several records in flight. The new leader's first record takes the number of
-//! only one of them, so the following one would be accepted again. Each record therefore also names its
-//! leader's epoch, and [`Place::counts`](super::place::Place::counts) tells readers which records to skip.
-//! For the same reason, a leader sends only one record for each number in an epoch.
+//! But a former leader may have several records in flight. The new leader's first record displaces only one
+//! of them, so JetStream would accept the next one. Each record therefore also carries its leader's epoch,
+//! and [`Place::counts`](super::place::Place::counts) tells readers which records to skip. For the same
+//! reason, a leader never sends two records with the same number in one epoch.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::{Cluster, Error};
 /// The timeout for JetStream requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout before a request is retried, because the server that got it may be down.
+/// The timeout after which a request is retried, in case the server that received it is down.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a server may be silent before it is suspected. Servers send a heartbeat every second.
@@ -74,7 +75,8 @@ impl Stored {
         self.message.len()
     }
 
-    /// Decodes the record. One that was damaged in NATS counts as lost, since the replicas have its content.
+    /// Decodes the record. A record that was corrupted in NATS is treated as lost, because the replicas have
+    /// its content.
     pub(crate) fn decode(&self) -> Result<Record, Error> {
         if self.stamp.fits(&self.message) { Record::decode(&self.message) } else { Err(Error::Log) }
     }
@@ -154,7 +156,8 @@ impl Log {
         }
     }
 
-    /// Returns the number of the last record, and whether the log still has what a replica has read of it.
+    /// Returns the number of the last record, and whether the log still contains the records that a replica
+    /// has read.
     pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
         let last = self.last().await?;
         // In all other cases, the next record that counts will reveal a mismatch.
@@ -194,8 +197,8 @@ impl Log {
         Ok(self.state().await?.last_sequence)
     }
 
-    /// Like [`last`](Self::last), but fails if the log isn't writable. The log's leader keeps responding for
-    /// about ten seconds after it has lost its peers.
+    /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
+    /// log's leader keeps responding for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
         // While no server leads the log, any of them may respond.

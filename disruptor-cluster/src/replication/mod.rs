@@ -52,11 +52,11 @@ pub const REPLICATE: &str = "replicate";
 /// When an event of a replicated stream is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Once it is on the leader's disk. Replication is asynchronous, so a failover can lose the latest
-    /// events.
+    /// An event is committed once it is on the leader's disk. Replication is asynchronous, so a failover can
+    /// lose the latest events.
     Async,
-    /// Once it is in the log, and on the disks of a majority of the [voters](Details::voters). A failover
-    /// loses nothing that was committed.
+    /// An event is committed once it is in the log and on the disks of a majority of the
+    /// [voters](Details::voters). A failover loses no committed events.
     #[default]
     Quorum,
 }
@@ -70,24 +70,25 @@ pub fn copy_id(directory: &Path) -> Option<u64> {
 
 /// The application that uses a replicated stream.
 pub trait Host: Send + 'static {
-    /// Receives the stream, as a standby for now. This is called again after each [`release`](Self::release).
+    /// Called with the opened stream, while this node is still a standby. It is called again after each
+    /// [`release`](Self::release).
     fn follow(&mut self, stream: Stream);
 
-    /// Called when this node becomes the leader: the events of earlier leaders are committed, publishers
-    /// work, and stages can start.
+    /// Called when this node becomes the leader. At this point, all events from earlier leaders are
+    /// committed, publishing is possible, and stages can start.
     fn lead(&mut self);
 
     /// Must drop every handle of the stream, because its files are about to change or the node is stopping.
     fn release(&mut self);
 
-    /// Returns why the application can't use the stream. While there is a problem, the node doesn't lead, and
-    /// passes the stream again after a delay.
+    /// Returns the reason why the application can't use the stream, if any. While there is a problem, the
+    /// node doesn't lead, and it offers the stream to the application again after a delay.
     fn problem(&self) -> Option<String> {
         None
     }
 
-    /// Whether the stream is known to have events on some node. If so, an empty replica that finds an empty
-    /// log waits for that node, instead of starting a new history.
+    /// Whether some node is known to have events of this stream. If so, an empty replica that finds an empty
+    /// log waits for that node instead of starting a new history.
     fn expects_events(&self) -> bool {
         false
     }
@@ -193,9 +194,10 @@ impl Drop for Task {
 }
 
 impl Replication {
-    /// Replicates the named stream into this directory, and leads it when no other node does. `id`
-    /// distinguishes the stream from an earlier one with the same name, whose replica is [moved
-    /// aside](move_aside). A stream that wasn't replicated before keeps its events if no other node has any.
+    /// Replicates the named stream into this directory. This node becomes the leader if no other node is.
+    /// `id` distinguishes the stream from an earlier stream with the same name; a replica of the earlier
+    /// stream is [moved aside](move_aside). A stream that wasn't replicated before keeps its events if no
+    /// other node has any.
     ///
     /// # Errors
     /// Returns [`Error::Thread`] if the OS can't start a thread. All other problems are reported in the
@@ -232,9 +234,10 @@ impl Replication {
         self.details.borrow().clone()
     }
 
-    /// Makes this replica's history authoritative, and this node the leader and only voter. Replicas with
-    /// different events move them aside. Call it when too many replicas are permanently lost, or when they
-    /// have [diverged](Error::Diverged). It returns immediately, and the node keeps trying for 15 s.
+    /// Makes this replica's history authoritative, and makes this node the leader and only voter. Other
+    /// replicas move conflicting events aside. Use this when too many replicas are permanently lost, or when
+    /// the replicas have [diverged](Error::Diverged). The call returns immediately, and the node keeps trying
+    /// for 15 s.
     pub fn ask_to_resolve(&self) {
         self.details.send_modify(|details| details.is_resolving = true);
         if self.commands.try_send(Command::Resolve).is_err() {
@@ -242,8 +245,8 @@ impl Replication {
         }
     }
 
-    /// Whether the node is still trying to [resolve](Self::ask_to_resolve). If it leads afterwards, it
-    /// succeeded.
+    /// Whether the node is still trying to [resolve](Self::ask_to_resolve). The attempt succeeded if the node
+    /// is the leader afterwards.
     #[must_use]
     pub fn is_resolving(&self) -> bool {
         self.details.borrow().is_resolving
@@ -268,12 +271,13 @@ impl Replication {
 
     /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
     pub fn ask_to_lead(&self, limit: Duration) {
-        // A leader might read the command only after a later handover, and would then take the lead back.
+        // Don't queue the command on a leader. It might read the command only after a later handover, and
+        // would then take back the leadership.
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // Errors are harmless: a full queue already holds promotions, and a thread that has exited can't
-        // lead.
+        // Send errors are harmless. If the queue is full, it already contains a promotion. If the thread has
+        // exited, the node can't lead.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 

@@ -24,7 +24,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum time for which this node keeps asking the leader to hand over.
 const MAX_PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How long a node tries to resolve. A stale request could overrule a cluster that has recovered.
+/// How long a node keeps trying to resolve. Without a limit, a stale request could override a cluster that
+/// has since recovered.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// For how many leases a node won't lead after its disk or its host has failed.
@@ -54,7 +55,8 @@ pub(super) struct Node {
     resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     is_given: bool,
-    /// Until when this node asks the leader to hand over. It survives errors, which reopen the stream.
+    /// The deadline until which this node keeps requesting a handover. It is kept when an error causes the
+    /// stream to be reopened.
     asks_until: Instant,
 }
 
@@ -63,7 +65,8 @@ pub(super) struct Node {
 pub(super) enum Next {
     /// Open it as a standby.
     Open,
-    /// Truncate it at this sequence first: another node has assigned the later sequences to different events.
+    /// Truncate the stream at this sequence first, because another node has assigned the later sequences to
+    /// different events.
     Cut(Sequence),
     /// Move it aside, and begin an empty replica with this event.
     Reset(Sequence),
@@ -318,7 +321,8 @@ impl Node {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 
-    /// Creates an empty replica that begins with `first`, because the leader can't continue this one.
+    /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
+    /// up to date.
     fn reset(&mut self, first: Sequence) -> Result<(), Error> {
         let old = Place::read(&self.directory, self.id)?;
         let journal = self.directory.join("journal");

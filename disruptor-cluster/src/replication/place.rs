@@ -39,7 +39,7 @@ pub(crate) struct Place {
     /// The checksum of the last record that counts, if it has one.
     #[serde(default)]
     pub(crate) checksum: Option<u32>,
-    /// The last term that this replica has accepted. Leaders of earlier versions name none.
+    /// The last term that this replica has accepted. Leaders running earlier versions don't send a term.
     #[serde(default)]
     pub(crate) term: Option<Term>,
     /// The ballot of its [`History`](super::term::History) while there is a term.
@@ -51,7 +51,7 @@ pub(crate) struct Place {
     /// The position of each consumer, as the log has it.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
-    /// How many of this replica's dead letters, from the first, are known to have reached the log.
+    /// How many of this replica's dead letters, counting from the oldest, are known to be in the log.
     #[serde(default)]
     pub(crate) dead_letters: Sequence,
 }
@@ -76,7 +76,8 @@ impl Place {
         if self.term.is_some() { self.rank } else { self.ballot() }
     }
 
-    /// Whether the last term is established, and this replica has all that its leader began with.
+    /// Whether the last term is established, and this replica has all the events that the term's leader had
+    /// when elected.
     pub(crate) fn is_ranked(&self) -> bool {
         self.rank() == self.ballot()
     }
@@ -100,14 +101,14 @@ impl Place {
         }
     }
 
-    /// Whether the log's next record counts. A late record from an earlier epoch doesn't. Nor do the records
-    /// after it, because the late one may have displaced their predecessor.
+    /// Whether the log's next record is valid. A late record from an earlier epoch is invalid. So are the
+    /// records after it, because the late record may have displaced a record that they depend on.
     pub(crate) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
         matches!(record, Record::Leader(_))
             || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
     }
 
-    /// Whether a record that counts was written after the same records that this replica has read.
+    /// Whether a valid record was written on top of the same records that this replica has read.
     pub(crate) fn is_continued_by(&self, stamp: &Stamp) -> bool {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }
@@ -148,8 +149,8 @@ impl Place {
         self.is_interrupted = true;
     }
 
-    /// Returns the checkpoint of an empty replica that replaces this one, starting at `first`. It keeps the
-    /// term, so that it won't follow an earlier one.
+    /// Returns the checkpoint for an empty replica that replaces this replica and starts at `first`. The term
+    /// is kept, so that the new replica won't follow a leader from an earlier term.
     pub(crate) fn emptied(self, first: Sequence) -> Self {
         let Self { instance, id, leader, term, .. } = self;
         Self { instance, id, leader, term, next: first, needs_snapshot: true, ..Self::default() }

@@ -40,8 +40,9 @@ impl Recent {
         Ok(Self { records, _listener: Task(listener) })
     }
 
-    /// Removes the `count` records that lead from one checksum to the other, if all are here. The leader
-    /// announces only checksums that JetStream has accepted, and each vouches for those before it.
+    /// Removes the `count` records between the two checksums, if all of them are cached. The leader announces
+    /// only checksums of records that JetStream has accepted, and each checksum also covers all earlier
+    /// records.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
         let last = records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;

@@ -50,11 +50,12 @@ pub(crate) enum Record {
 pub(crate) enum Extension {
     /// This consumer was removed.
     Removed(String),
-    /// A part of a dead letter as it is stored. It has no `consumer`, and `next` is its number at the leader.
+    /// A chunk of a dead letter, in its storage format. `consumer` is empty, and `next` is the dead letter's
+    /// number on the leader.
     DeadLetter(StatePart),
 }
 
-/// The bytes of a saved state from `offset` on. The parts of a state come in order.
+/// A chunk of a saved state, starting at byte `offset`. The chunks of a state are sent in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StatePart {
     pub(crate) consumer: String,

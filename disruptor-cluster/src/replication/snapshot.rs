@@ -104,7 +104,8 @@ pub(super) async fn download(talk: &Talk, mut ask: Ask) -> Option<Vec<u8>> {
 pub(super) struct Downloads(HashMap<u64, (Vec<u8>, Instant)>);
 
 impl Downloads {
-    /// Keeps a response, and returns its first part. Its id is random, as a former leader may still respond.
+    /// Caches a response, and returns its first chunk. The response's id is random, because a former leader
+    /// may also still be responding.
     pub(super) fn begin(&mut self, bytes: Vec<u8>, size: usize) -> Option<Vec<u8>> {
         let id = fastrand::u64(..);
         self.0.insert(id, (bytes, Instant::now()));

@@ -49,8 +49,8 @@ impl Replicate {
         Self { limit, ..self }
     }
 
-    /// Returns a stage that replicates only its argument, so that other stages can write other fields
-    /// meanwhile: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
+    /// Returns a stage that replicates only the field passed as its argument, so that other stages can write
+    /// other fields concurrently: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
         // Every error is fatal, so the closure never sees a batch twice.
         move |event: &T, end_of_batch| {
@@ -99,7 +99,7 @@ impl Replicate {
 
 impl<E: Encode> Handler<E> for Replicate {
     fn on_start(&mut self) {
-        // A new pipeline starts at sequence 0, and a failed one may have left events in the buffer.
+        // A new pipeline starts at sequence 0, and a failed pipeline may have left events in the buffer.
         self.next = 0;
         self.bytes.clear();
         self.ends.clear();

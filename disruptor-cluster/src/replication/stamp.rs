@@ -1,4 +1,4 @@
-//! The headers of a record. Earlier versions ignore those that they don't know, and write only the first.
+//! The NATS headers of a record. Earlier versions ignore unknown headers, and write only the first header.
 //!
 //! | header | value |
 //! |---|---|

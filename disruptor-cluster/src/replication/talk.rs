@@ -40,7 +40,7 @@ pub(super) struct TermBeat {
     pub(super) committed: Sequence,
 }
 
-/// What a standby has on its disk. It sends this after each heartbeat that changes something.
+/// What a standby has synced to disk. The standby sends this after every heartbeat that changes its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ack {
     pub(super) node: String,
@@ -49,7 +49,8 @@ pub(super) struct Ack {
     pub(super) term: u64,
     /// The number of its last record.
     pub(super) log: u64,
-    /// The sequence after its last event, once it has all that the leader began with.
+    /// The sequence after the standby's last event. Set once the standby has all the events that the leader
+    /// had when elected.
     pub(super) next: Option<Sequence>,
     pub(super) can_lead: bool,
     pub(super) is_leaving: bool,
@@ -63,8 +64,8 @@ pub(super) enum Ask {
     /// The predecessor of [`Stored`](Self::Stored), sent by earlier versions. The response is a record of
     /// events.
     Events { from: Sequence },
-    /// The predecessor of `Snapshot`, sent by earlier versions. It gets no response, and remains so that the
-    /// other variants keep their numbers.
+    /// The predecessor of `Snapshot`, sent by earlier versions. It gets no response. The variant is kept so
+    /// that the other variants keep their discriminants.
     Progress,
     /// Hand over to this node. The only response is the handover itself.
     Handover { to: String },
@@ -72,7 +73,7 @@ pub(super) enum Ask {
     Snapshot,
     /// A later part of a snapshot, or of stored events.
     Part { id: u64, offset: usize },
-    /// The first part of a record with events of this range, from the leader of this term.
+    /// Requests the first chunk of a record with the events in this range from this term's leader.
     Stored { term: u64, from: Sequence, to: Sequence },
 }
 
@@ -131,7 +132,8 @@ impl Talk {
         self.hear(self.own("poll")).await
     }
 
-    /// Sends a message, unless NATS is down: the client would queue it, and block once its queue is full.
+    /// Sends a message, unless NATS is down. While disconnected, the client would queue the message, and
+    /// block once its queue is full.
     async fn send(&self, subject: String, message: &impl Serialize) {
         if self.client.connection_state() == async_nats::connection::State::Connected {
             // A lost message is resent later.

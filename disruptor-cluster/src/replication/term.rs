@@ -1,29 +1,31 @@
 //! Terms (the periods in which one process leads), and how the histories of replicas are ranked.
 //!
-//! JetStream decides who leads. But it can lose accepted writes, so each term is also stored on the replicas'
-//! own disks, and a new leader acknowledges nothing until a majority of the replicas have accepted its term.
+//! JetStream decides which node leads, but it can lose writes that it has accepted. Each term is therefore
+//! also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of the replicas
+//! have accepted its term.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-/// The minimum number of voters for which a majority is required. With fewer, a survivor must be able to
-/// continue alone, relying only on the log.
+/// The minimum number of voters for which a majority is required. With fewer voters, a surviving node must be
+/// able to continue alone, relying only on the log.
 pub(super) const MIN_QUORUM_VOTERS: usize = 3;
 
 /// Orders terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
-    /// The epoch of the last resolve by an operator, or 0. A resolve outranks other terms.
+    /// The epoch in which an operator last resolved the stream, or 0. A term created by a resolve outranks
+    /// other terms.
     pub(crate) generation: u64,
     /// The term's first epoch.
     pub(crate) epoch: u64,
 }
 
-/// A summary of a replica's events. Among any majority of the voters, the greatest history has every
-/// acknowledged event.
+/// A summary of a replica's events. In any majority of the voters, the replica with the highest-ranked
+/// history has every acknowledged event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The last established term whose leader's initial events the replica has in full.
+    /// The last established term for which this replica has all the events that the leader had when elected.
     pub(crate) ballot: Ballot,
     /// The sequence after its last event on the disk.
     pub(crate) end: Sequence,
@@ -33,7 +35,8 @@ pub(crate) struct History {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Term {
     pub(crate) ballot: Ballot,
-    /// Drawn at random at each election, and not earlier, so that even a cloned machine gets a different id.
+    /// Generated randomly at each election, never in advance, so that even a cloned machine gets a different
+    /// id.
     pub(crate) id: u64,
     /// The leader's history when it was elected.
     pub(crate) basis: History,
@@ -44,7 +47,7 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica with this history may accept the term before a majority has.
+    /// Whether a replica with this history may accept the term before a majority has accepted it.
     pub(super) fn admits(&self, history: History) -> bool {
         self.voters.len() < MIN_QUORUM_VOTERS || history <= self.basis
     }

@@ -47,7 +47,7 @@ impl Voters {
         self.peers.insert(ack.node.clone(), Peer { ack, heard: now, kept_up });
     }
 
-    /// Restarts every replica's timeout, after an outage in which none could be heard.
+    /// Restarts every replica's timeout after an outage during which no replica was reachable.
     pub(super) fn restart_timeouts(&mut self, now: Instant) {
         self.since = now;
     }
@@ -62,13 +62,14 @@ impl Voters {
         values.into_iter().rev().nth(majority(voters.len()) - 1)
     }
 
-    /// Whether a majority has accepted this term, so that no earlier one can acknowledge anything more.
+    /// Whether a majority has accepted this term. After that, leaders of earlier terms can't acknowledge any
+    /// more events.
     pub(super) fn is_established(&self, voters: &[String]) -> bool {
         self.reached(voters, (), |_| Some(())).is_some()
     }
 
-    /// Returns the sequence below which a majority has the events on its disks. The log has those below
-    /// `next`.
+    /// Returns the sequence below which a majority has all events on disk. `next` is the sequence after the
+    /// last event in the log.
     pub(super) fn synced(&self, voters: &[String], next: Sequence) -> Option<Sequence> {
         self.reached(voters, next, |ack| Some(ack.next?.min(next)))
     }

@@ -87,8 +87,8 @@ impl Node {
     pub(crate) fn kill(&mut self) {
         let cluster = self.cluster.upgrade().expect("it runs");
         self.replication = None;
-        // Once the thread exits, its files are free. Its connection must close, too, or it would still
-        // deliver buffered records.
+        // Once the thread exits, the node's files are closed. Its connection must close too, or the client
+        // would still deliver buffered records.
         until("its thread has ended", || Arc::strong_count(&cluster) == 1);
         until("the program has no stream", || self.program.stream.0.lock().expect("no panic").is_none());
     }

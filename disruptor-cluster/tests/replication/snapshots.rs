@@ -157,7 +157,8 @@ fn a_new_copy_gets_the_states_and_timers_of_removed_events() {
         let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
         publisher.publish_at(tomorrow, "wake me").expect("published").wait().expect("committed");
         while first.stream().first_sequence().expect("readable") == 0 {
-            // When a timer fires, the stream saves the others, and no longer needs their events.
+            // When a timer fires, the stream saves the other consumers' states, and no longer has to retain
+            // events for them.
             publisher.publish_at(SystemTime::now(), "now").expect("published").wait().expect("committed");
             first.publish_random(100);
         }

@@ -17,7 +17,7 @@ use crate::membership::traffic::Refused;
 /// How many parts a node requests per gossip interval. This bounds the traffic when many nodes change.
 const MAX_PARTS_PER_ROUND: usize = 64;
 
-/// How many unanswered requests a node sends before it gives up. The other node's next update resets the
+/// How many unanswered requests a node sends to a peer before it gives up. The peer's next update resets the
 /// count.
 const MAX_ATTEMPTS: u8 = 10;
 

@@ -1,9 +1,10 @@
 //! How a node finds the others, and keeps its list of them complete.
 //!
-//! 1. It sends a hello to an address. The node there responds with its identity, and with any known node that
-//!    has the joiner's name.
-//! 2. If that namesake has another address, the joiner greets it, too. A response means that the name is
-//!    taken. Silence means that the namesake was the joiner itself, before a restart.
+//! 1. The joining node sends a hello to an address. The receiver responds with its own identity, and with any
+//!    node it knows that has the joining node's name.
+//! 2. If a node with the same name has a different address, the joining node sends it a hello too. A response
+//!    means that the name is taken. No response means that the entry belongs to the joining node itself, from
+//!    before a restart.
 //! 3. It announces itself, and copies the list of nodes.
 
 use std::collections::HashSet;
@@ -21,10 +22,12 @@ use crate::membership::packet::{Greeting, Head, Kind, OVERHEAD};
 use crate::membership::traffic::Refused;
 use crate::membership::{Error, Settings};
 
-/// The probe intervals between greetings to a node that is down, which heal a partitioned cluster.
+/// The number of probe intervals between hellos to a node that is down. These hellos let a partitioned
+/// cluster heal.
 pub(super) const HEAL_INTERVALS: u32 = 10;
 
-/// The probe intervals between full copies of another node's list, in case updates were missed.
+/// The number of probe intervals between full syncs of the member list from another node, which repair missed
+/// updates.
 pub(super) const SYNC_INTERVALS: u32 = 60;
 
 /// How many times the node greets a namesake.
@@ -281,7 +284,8 @@ impl Node {
         Ok(())
     }
 
-    /// Announces the node to a member. Its identity must be newer than what the cluster knows under its name.
+    /// Announces this node to a member. This node's identity must be newer than any identity that the cluster
+    /// has recorded for its name.
     fn enter(&mut self, token: u64, seed: Identity, known: Option<u64>) {
         let known = known.filter(|known| *known >= self.identity().generation);
         if known.is_some() || self.standing != Standing::Member {
@@ -289,7 +293,8 @@ impl Node {
             let _ = self.swim.change_identity(identity, &mut self.effects);
             self.standing = Standing::Member;
         }
-        // These fail only if a packet can't hold two identities, which the settings rule out.
+        // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
+        // out.
         let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), false, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.settle();

@@ -31,7 +31,8 @@ enum Standing {
     Member,
     /// The cluster declared the node dead. It rejoins under a new identity.
     Dropped,
-    /// Another node has the name. This one stays silent, and periodically checks whether the name is free.
+    /// Another node has this node's name. This node doesn't gossip, and periodically checks whether the name
+    /// is free.
     Refused,
     /// The node has left.
     Left,
@@ -68,8 +69,8 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Creates a node. `generation` should be higher than at the last start; the current time will do. If it
-    /// isn't higher, the first seed's response corrects it.
+    /// Creates a node. `generation` should be higher than at the previous start; the current time is a good
+    /// choice. If it isn't higher, the node corrects it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let identity = Identity::new(&settings.name, address, rng.random(), generation, false);
         let news = News::new(identity.session);
@@ -144,7 +145,7 @@ impl Node {
         self.standing == Standing::Left
     }
 
-    /// Tells a few nodes that this one is leaving. It then stays silent until it joins again.
+    /// Tells a few nodes that this node is leaving. This node then sends nothing until it joins again.
     pub(super) fn leave(&mut self) {
         if self.standing == Standing::Left {
             return;
@@ -152,7 +153,7 @@ impl Node {
         self.standing = Standing::Left;
         self.attempts.clear();
         let leaving = self.identity().after(0, true);
-        // These fail only if a packet can't hold the identity, which the settings rule out.
+        // These calls fail only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(leaving, &mut self.effects);
         let _ = self.swim.leave_cluster(&mut self.effects);
         self.settle();

@@ -9,7 +9,7 @@ use crate::Error;
 use crate::replication::Role;
 use crate::replication::talk::{Ack, Beat, TermBeat};
 
-/// The minimum time without NATS, or without a majority, before a leader rejects events.
+/// The minimum time that a leader keeps accepting events after it loses contact with NATS or with a majority.
 const MIN_ISOLATION: Duration = Duration::from_secs(2);
 
 impl Leading<'_> {
@@ -25,8 +25,8 @@ impl Leading<'_> {
         is_current
     }
 
-    /// Commits the events that are in the log and on a majority. Starts serving once that includes all events
-    /// of earlier leaders.
+    /// Commits the events that are in the log and on a majority of the voters. The leader starts serving once
+    /// all events from earlier leaders are committed.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store {
             self.store().await?;
@@ -100,7 +100,7 @@ impl Leading<'_> {
         }
     }
 
-    /// Plans to add or drop a voter, once a majority has the previous change of voters.
+    /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
         // With two voters, it must be possible to drop one without its ack.

@@ -44,14 +44,14 @@ const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// The maximum number of records in flight.
 const MAX_IN_FLIGHT_RECORDS: usize = 64;
 
-/// With this many event records in flight, the leader sends only full ones. NATS servers and standbys take
-/// nearly as long for a small record as for a large one.
+/// Once this many event records are in flight, the leader sends only full records. NATS servers and standbys
+/// need nearly as long to process a small record as a large record.
 const MAX_PARTIAL_RECORDS: usize = 2;
 
 /// How many events may wait for the log under [`Quorum`](super::Consistency::Quorum) before publishers block.
 const MAX_PENDING_EVENTS: u32 = 1 << 17;
 
-/// The minimum interval between ticks. They run at this rate while there is something to announce.
+/// The minimum interval between ticks. The leader ticks at this rate while it has something to announce.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often to check which NATS server leads the log.
@@ -105,29 +105,32 @@ struct Leading<'a> {
     /// The number of the record that names the current voters, and the voters planned for the next epoch.
     voters_record: u64,
     next_voters: Option<Vec<String>>,
-    /// Where the log's events ended a moment ago. A replica that has them has caught up.
+    /// A recent end sequence of the log's events. A replica that has reached this sequence counts as caught
+    /// up.
     recent: (Instant, Sequence),
     /// Whether the host was told to lead, and whether events are being accepted.
     has_begun: bool,
     is_serving: bool,
     has_handed_over: bool,
     notes: NoteWatch,
-    /// The number of saved notes that were put into the backlog, and of those that have left it.
+    /// How many saved notes have been added to the backlog, and how many have been sent from it.
     gathered_notes: u64,
     sent_notes: u64,
-    /// Once those notes are in the log: their count, and the number of a record that follows them.
+    /// Set once those notes are in the log. Holds their count, and the number of a later record.
     logged_notes: Option<(u64, u64)>,
     /// When JetStream last responded, and the error since then.
     contact: Instant,
     last_error: Option<String>,
-    /// While idle, a request for the log's last record number, and the minimum that it must return.
+    /// A probe sent while idle. It requests the log's last record number, and is paired with the lowest valid
+    /// result.
     probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
     backlog: Backlog,
     downloads: Downloads,
     encoder: Encoder,
     /// The delay before the next epoch. It grows while no events reach the log.
     backoff: Backoff,
-    /// Whether a record was rejected or got no response, so that the log must be read back.
+    /// Whether a record was rejected or got no response. If so, the leader must read the log to see what was
+    /// written.
     is_lost: bool,
     end: Option<End>,
     /// Whether the stream is closed and was read to its end.
@@ -305,8 +308,8 @@ impl Leading<'_> {
         }
         self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
         if let Some(server) = self.node.cluster.nearest_server() {
-            // The local NATS server shouldn't lead the log, or one machine failure would take both leaders.
-            // If this fails, the next check retries it.
+            // The local NATS server shouldn't lead the log, or one machine failure would take down both the
+            // pipeline's leader and the log's leader. If moving the leadership fails, the next check retries.
             let _ = tokio::time::timeout(timeout, self.log.keep_away_from(&server)).await;
         }
     }
@@ -358,8 +361,8 @@ impl Leading<'_> {
         }
         let (mut message, end) = (self.encoder.events(&self.batch), self.batch.end());
         if message.len() + OVERHEAD_BYTES / 2 > self.max_message_bytes() {
-            // The event was accepted before NATS lowered its limit. Standbys see the gap, and fetch the event
-            // in parts.
+            // The event was accepted before NATS lowered its message size limit. Standbys detect the gap, and
+            // fetch the event in chunks.
             self.batch.begin(end);
             message = self.encoder.events(&self.batch);
         }
@@ -371,7 +374,7 @@ impl Leading<'_> {
         self.flights.iter().filter(|flight| matches!(flight.content, Content::Events(_))).count()
     }
 
-    /// Whether the next record is full, if its events are as large as those of the last one.
+    /// Whether the next record would be full, assuming the same event size as in the previous record.
     fn has_full_record(&self) -> bool {
         let waiting = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
         let (size, events) = (self.batch.size(), self.batch.ends().len().max(1));
@@ -422,7 +425,8 @@ impl Leading<'_> {
                 self.backoff.reset();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.pass(&record, &stamp),
-            // As a standby, this node rereads that record, and so knows that it must not lead.
+            // After becoming a standby, this node rereads the handover record, which tells it not to take the
+            // lead again.
             Content::Handover => return true,
         }
         false
@@ -449,7 +453,7 @@ impl Leading<'_> {
     /// Sends a heartbeat, gathers the consumers' progress, and checks the other replicas.
     async fn tick(&mut self) -> Result<(), Error> {
         self.ticked = (Instant::now(), self.place.log, self.stream.committed());
-        // While records wait, later states and positions replace each other, which bounds the memory.
+        // While records are queued, a newer state or position replaces the older one. This bounds memory use.
         if self.backlog.is_empty() && !self.has_all {
             self.gather()?;
         }
@@ -471,7 +475,7 @@ impl Leading<'_> {
         self.place.write(self.node.directory())
     }
 
-    /// Stores the checkpoint on another thread: on a busy disk, its syncs would hold up all commits.
+    /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
     async fn store_if_due(&mut self) -> Result<(), Error> {
         // After a crash, the log must still have all records since the stored checkpoint.
         let (time, bytes) = self.stored;

@@ -74,7 +74,7 @@ impl Leading<'_> {
         Ok(true)
     }
 
-    /// Begins a new epoch, so that lost records don't count if they still arrive, or to change the voters.
+    /// Begins a new epoch, either to change the voters or to invalidate lost records that may still arrive.
     pub(super) async fn begin_epoch(&mut self) {
         let last = self.place.leader.clone().expect("the log names this node");
         let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.place.next, ..last });

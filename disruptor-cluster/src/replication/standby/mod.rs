@@ -1,4 +1,4 @@
-//! A node that follows: it copies the log into its stream, and tells the leader what is on its disk.
+//! A standby copies the log into its local stream, and reports to the leader what it has synced to disk.
 
 mod takeover;
 
@@ -24,7 +24,8 @@ use takeover::Takeover;
 /// How often the checkpoint is stored.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many records a standby requests at once. One at a time would be slower than the leader writes.
+/// How many records a standby requests at once. Fetching one record at a time couldn't keep up with the
+/// leader.
 const READ_AHEAD: usize = 8;
 
 /// How many records a standby applies before it checks for commands and heartbeats again.
@@ -36,12 +37,13 @@ struct Standby<'a> {
     log: &'a Log,
     copy: StreamCopy<'a>,
     takeover: Takeover,
-    /// Records received directly from the leader, only while this replica keeps up. On a slow link they would
-    /// delay the records that it needs.
+    /// Records received directly from the leader. The standby subscribes only while it is caught up, because
+    /// on a slow link these records would delay the older records that it needs.
     recent: Option<Recent>,
     /// Whether to ask JetStream where the log ends, because no leader may have announced it.
     must_check_log: bool,
-    /// Whether the log doesn't continue this replica's history, so that it can only catch up from a leader.
+    /// Whether the log doesn't continue this replica's history. If so, the replica can only catch up directly
+    /// from a leader.
     is_detached: bool,
     /// Whether to catch up from the leader now, and when that last failed.
     joins: bool,
@@ -49,7 +51,8 @@ struct Standby<'a> {
     /// The id of a term whose acknowledged events differ from this replica's, and the first sequence that
     /// differs.
     diverged: Option<(u64, Sequence)>,
-    /// How many records to ask for at once. After a problem it begins with one, as the link may be slow.
+    /// How many records to request at once. After an error, this restarts at one, because the link may be
+    /// slow.
     read_ahead: usize,
     /// The number of the last record that is known to be written, with its checksum if a leader has announced
     /// it.
@@ -69,7 +72,7 @@ struct Standby<'a> {
     is_unsaved: bool,
 }
 
-/// Returns the part of a checkpoint that must be on disk before it is reported to the leader.
+/// Returns the checkpoint fields that must be synced to disk before they are reported to the leader.
 fn promises(place: &Place) -> (u64, u64, Ballot) {
     (place.epoch(), place.term_id(), place.rank())
 }
@@ -140,8 +143,8 @@ impl Standby<'_> {
             }
             let (due, check) = (self.due(), Instant::now() + self.node.lease() / 5);
             tokio::select! {
-                // Commands go first, because a busy leader always has a new heartbeat. Heartbeats go before
-                // the election timeout, even if they are read late.
+                // Commands take priority, because a busy leader always has another heartbeat pending.
+                // Heartbeats take priority over the election timeout, even if they are read late.
                 biased;
                 command = self.node.commands.recv() => {
                     if self.node.obey(command) {
@@ -169,7 +172,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Returns the next step if this node has left, or if its host should get the stream again.
+    /// Returns the next step if this node has left the voters, or if the stream should be offered to the host
+    /// again.
     fn is_done(&self) -> Result<Option<Next>, Error> {
         if let Some(until) = self.node.leaves_until {
             let voters = self.copy.place.voters();
@@ -203,7 +207,7 @@ impl Standby<'_> {
             self.diverged = None;
             self.joins |= self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY);
         }
-        // A leader that this replica may have to reject doesn't reset its election timeout.
+        // Heartbeats from a leader that this replica may have to reject don't reset the election timeout.
         if !self.is_detached || term.is_none_or(|it| it.is_established || it.term == place.term_id()) {
             self.takeover.wait_for_leader();
         }

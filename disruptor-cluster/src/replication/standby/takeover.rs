@@ -35,7 +35,8 @@ pub(super) struct Takeover {
     /// Whether only this node can lead: the leader has handed over to it, or it was the leader before a
     /// restart.
     is_due: bool,
-    /// When the leader's last heartbeat arrived. Its records don't count, because they may be read late.
+    /// When the leader's last heartbeat arrived. Log records aren't used as a sign of life, because they may
+    /// be read long after they were written.
     heard: Instant,
     /// The earliest time at which this node may stand for election.
     not_before: Instant,
@@ -103,12 +104,12 @@ impl Standby<'_> {
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         if !self.node.can_lead() {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
-            // This check reveals whether NATS is down, which would be the problem to report.
+            // Check whether NATS is down. If it is, that is the error to report.
             self.must_check_log = true;
             return Ok(false);
         }
         let is_forced = self.node.resolves();
-        // The replica that has the events may not be open yet, and then doesn't respond to the poll.
+        // The replica that has the events may not be open yet, in which case it doesn't respond to the poll.
         let is_blank = self.copy.place.leader.is_none() && self.copy.replica.next_sequence() == 0;
         if is_blank && !is_forced && self.node.host.expects_events() {
             (self.takeover.not_before, self.must_check_log) = (Instant::now() + RETRY_DELAY, true);
@@ -156,8 +157,8 @@ impl Standby<'_> {
         self.bid(term, after).await
     }
 
-    /// Rereads the log before giving up on it, because the response may have come from a NATS server that was
-    /// catching up.
+    /// Rereads the log before treating it as lost, because the response may have come from a NATS server that
+    /// was still catching up.
     fn rechecks(&mut self) -> bool {
         let rechecks = self.is_detached && !self.copy.place.needs_snapshot && !self.takeover.has_rechecked;
         if rechecks {
@@ -166,8 +167,8 @@ impl Standby<'_> {
         rechecks
     }
 
-    /// Whether this node lets another stand first, because the log's leader is on this machine: losing the
-    /// machine would then stop writes for seconds.
+    /// Whether this node lets another node stand for election first. It does so if the log's leader is on
+    /// this machine, because losing a machine with both leaders would stop writes for seconds.
     async fn gives_way(&mut self) -> bool {
         if self.takeover.is_due || self.takeover.has_given_way || self.copy.place.leader.is_none() {
             return false;
@@ -202,7 +203,7 @@ impl Standby<'_> {
             let is_further = after > place.log && !place.is_leader();
             let is_ahead = !is_own_bid && (last.epoch, is_further) > (Some(place.epoch()), false);
             match last.generation.cmp(&place.ballot().generation) {
-                // An operator has chosen another history, so the voters that this replica knows don't count.
+                // An operator has chosen another history, so this replica's list of voters is obsolete.
                 Ordering::Greater => true,
                 // With fewer than three voters, only the log can show that others have continued without this
                 // replica.
