@@ -10,7 +10,7 @@ use crate::arguments::Shared;
 use crate::contexts::Target;
 use crate::failure::Failure;
 
-/// Returns a client that doesn't retry: the first failure ends the command.
+/// Returns a client that doesn't retry, so that the command fails on the first error.
 pub(crate) fn connect(shared: &Shared) -> Result<Client, Failure> {
     Ok(builder(&Target::of(shared)?).build()?)
 }
@@ -28,7 +28,7 @@ pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Resu
     Ok(builder(&Target::of(shared)?).retry_for(retry_for).on_wait(tell).build()?)
 }
 
-/// Returns a pipeline whose calls retry through outages. A wrong name or URL fails at once.
+/// Returns a pipeline handle whose calls are retried during outages. A wrong name or URL fails immediately.
 pub(crate) fn pipeline_with_retries(
     shared: &Shared,
     name: &str,

@@ -64,7 +64,7 @@ impl Contexts {
     pub(crate) fn read() -> Result<Self, Failure> {
         match path() {
             Ok(path) => Self::read_from(&path),
-            // Only commands that store a context need the file's path.
+            // A missing path isn't an error here, because only commands that store a context need it.
             Err(_) => Ok(Self::default()),
         }
     }
@@ -81,7 +81,7 @@ impl Contexts {
         }
     }
 
-    /// Writes all contexts to a file that only the user can read, because it has tokens.
+    /// Writes all contexts to a file. Only the user can read the file, because it contains tokens.
     pub(crate) fn write(&self) -> Result<(), Failure> {
         self.write_to(&path()?)
     }
@@ -146,7 +146,7 @@ impl Target {
             return Ok(Self { url, token, ca });
         };
         // A token from the environment may be meant for another server, so it is used only if the context has
-        // none.
+        // no token.
         let own = |typed: &str| !shared.is_typed(typed);
         let stored_token = context.token.filter(|_| own("token"));
         let stored_ca = context.ca.filter(|_| own("ca"));

@@ -53,7 +53,8 @@ impl Failure {
         Self { help: Some(help.into()), ..self }
     }
 
-    /// Locates the errors of a definition that is at this JSON pointer in a file: `orders.toml:3:1: …`.
+    /// Adds file locations, such as `orders.toml:3:1: …`, to the errors of a definition. The JSON pointer
+    /// says where the definition is in the file.
     pub(crate) fn in_document(mut self, document: &Document, pointer: &str) -> Self {
         self.problems = document.place_all(self.problems.into_iter().map(|it| it.within(pointer)).collect());
         self
@@ -122,7 +123,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// Returns a hint in terms of commands and options, to replace one that names routes or client methods.
+/// Returns a hint that names CLI commands and options. It replaces a hint that names API routes or client
+/// methods.
 fn hint(error: &Error) -> Option<String> {
     use api::Code::*;
     let Error::Refused(refusal) = error else {

@@ -124,7 +124,8 @@ impl Shared {
     }
 }
 
-/// Publishes single events. After a broken connection it sends the same one again, with the same key.
+/// Publishes single events. After a broken connection, it resends the same event with the same idempotency
+/// key.
 fn publish_singly(shared: &Shared, client: u64) -> u64 {
     let mut number = 0;
     shared.repeat(|address| {
@@ -191,7 +192,7 @@ fn every_acknowledged_event_survives_kills_once_and_in_order() {
         scope.spawn(|| publish_lines(shared));
         let reader = scope.spawn(|| read_live(shared));
         for _ in 0..kills {
-            // From xorshift: between 1 and 200 ms.
+            // A delay between 1 and 200 ms, from a xorshift generator.
             random ^= random << 13;
             random ^= random >> 17;
             random ^= random << 5;
@@ -226,7 +227,7 @@ fn every_acknowledged_event_survives_kills_once_and_in_order() {
     for (client, acknowledged) in (0..CLIENTS).zip(numbers) {
         let mine = events.iter().filter(|event| event["client"] == client);
         let numbers: Vec<u64> = mine.map(|event| event["number"].as_u64().expect("a number")).collect();
-        // The last request may have been stored without a response.
+        // The last request may have been stored even though no response arrived.
         assert!(numbers.len() as u64 - acknowledged <= 1, "{acknowledged} of {}", numbers.len());
         assert!(numbers.iter().copied().eq(0..numbers.len() as u64), "client {client}: {numbers:?}");
     }

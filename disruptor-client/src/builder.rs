@@ -49,8 +49,8 @@ impl Client {
 }
 
 impl Builder {
-    /// Sets the token. It is sent to the server, and to any other server of the cluster to which that one
-    /// redirects.
+    /// Sets the token. The client sends it to the server, and also to any other server of the cluster to
+    /// which a request is redirected.
     pub fn token(self, token: impl Into<String>) -> Self {
         Self(Settings { token: Some(token.into()), ..self.0 })
     }
@@ -70,8 +70,8 @@ impl Builder {
     /// Sets how long a request is retried while the server is unreachable or busy. The default is 30 seconds;
     /// with zero, the first failure is returned.
     ///
-    /// Only requests that can't take effect twice are retried, so each publish request gets an idempotency
-    /// key.
+    /// A request is only retried if it can't take effect twice. For this reason, each publish request gets an
+    /// idempotency key.
     pub fn retry_for(self, time: Duration) -> Self {
         Self(Settings { retry_for: time, ..self.0 })
     }

@@ -33,8 +33,8 @@ impl Client {
     /// Creates a pipeline. If it exists with the same definition, this changes nothing.
     ///
     /// # Errors
-    /// [`Error::Refused`] with all errors in the definition, or if the pipeline exists with a different
-    /// definition.
+    /// Returns [`Error::Refused`] if the definition is invalid, listing all its errors, or if the pipeline
+    /// exists with a different definition.
     pub fn create(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
         self.create_from(serde_json::to_vec(definition).map_err(Error::data)?)
     }
@@ -51,12 +51,13 @@ impl Client {
         self.http.json::<Validity>(&call).map(|validity| validity.problems)
     }
 
-    /// Returns the server's version. It needs a token if the server has any, so this also checks the token.
+    /// Returns the server's version. If the server uses tokens, this call requires one, so it also serves to
+    /// check the token.
     pub fn version(&self) -> Result<Version, Error> {
         self.http.json(&Call::new("GET /api/v1/version", &[]))
     }
 
-    /// Returns the status of each agent, if the server belongs to a program with agents.
+    /// Returns the status of each agent, if the server is embedded in a program with agents.
     pub fn agents(&self) -> Result<Vec<AgentStatus>, Error> {
         self.http.json(&Call::new("GET /api/v1/agents", &[]))
     }

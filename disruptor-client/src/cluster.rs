@@ -1,4 +1,5 @@
-//! The cluster of the server. Each call returns the cluster as that server sees it afterwards.
+//! Calls that concern the server's cluster. Each call returns that server's view of the cluster after the
+//! call.
 
 use disruptor_api::{ClusterDetails, Seed, build};
 
@@ -31,8 +32,9 @@ impl Pipeline {
         self.client.http.json(&self.call("POST /api/v1/cluster/pipelines/{pipeline}/promote"))
     }
 
-    /// Resumes a pipeline from this server's replica, after it has stopped because too few replicas are left
-    /// or because they have diverged. Events that exist only on other replicas are removed from the pipeline.
+    /// Resumes a stopped pipeline from this server's replica. Use this when too few replicas are left, or
+    /// when the replicas have diverged. Events that exist only on other replicas are removed from the
+    /// pipeline.
     pub fn resolve(&self) -> Result<ClusterDetails, Error> {
         self.client.http.json(&self.call("POST /api/v1/cluster/pipelines/{pipeline}/resolve"))
     }

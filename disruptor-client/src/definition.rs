@@ -94,7 +94,7 @@ impl From<api::Definition> for Definition {
     }
 }
 
-/// Leaves out the stages, which may have secrets.
+/// Omits the stages, because they may contain secrets.
 impl fmt::Debug for Definition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.0.iter().filter(|(key, _)| *key != "stages")).finish_non_exhaustive()
@@ -117,7 +117,7 @@ impl From<api::StageDefinition> for Stage {
     }
 }
 
-/// Leaves out the options, which may have secrets.
+/// Omits the options, because they may contain secrets.
 impl fmt::Debug for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.as_object().into_iter().flat_map(Map::keys)).finish()
@@ -125,7 +125,7 @@ impl fmt::Debug for Stage {
 }
 
 impl Stage {
-    /// Lets an event pass if this jq filter returns something other than `false` and `null`.
+    /// Passes an event if this jq filter returns anything other than `false` or `null`.
     #[must_use]
     pub fn filter(filter: &str) -> Self {
         Self::other("filter", filter)

@@ -75,7 +75,8 @@ impl Error {
     /// Returns why the server is unreachable, if it is.
     #[must_use]
     pub fn connection_fault(&self) -> Option<ConnectionFault> {
-        // The released variant only has the message from ureq or rustls, so the cause is derived from that.
+        // The released variant only carries the message from ureq or rustls, so the cause is derived from
+        // that message.
         let Self::Unreachable { reason, .. } = self else { return None };
         Some(match reason {
             _ if reason.contains("certificate") => ConnectionFault::Certificate,

@@ -61,13 +61,13 @@ pub(crate) struct Call<'a> {
     pub(crate) body: &'a [u8],
     /// Whether the request is idempotent.
     pub(crate) is_idempotent: bool,
-    /// How long the server may take beyond the timeout.
+    /// Extra time that the server may take in addition to the timeout.
     pub(crate) extra_time: Duration,
 }
 
 impl<'a> Call<'a> {
-    /// Creates a request for a route as `openapi.json` spells it, with a name for each placeholder. A test
-    /// finds the routes in the source, so each must be one literal.
+    /// Creates a request for a route, spelled as in `openapi.json`. `names` has a value for each placeholder.
+    /// A test searches the source for routes, so each route must be a single string literal.
     pub(crate) fn new(route: &'static str, names: &[&str]) -> Self {
         let (method, template) = route.split_once(' ').expect("a method and a path");
         let (mut path, mut names) = (String::new(), names.iter());
@@ -155,7 +155,7 @@ impl Http {
     /// success.
     pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        // A cluster request is addressed to this particular server, such as the one to promote.
+        // A cluster request must reach this particular server, such as the server that is being promoted.
         let is_for_leader = call.method != "GET" && !call.path.starts_with("/api/v1/cluster");
         let known = if is_for_leader { leader().clone() } else { None };
         let was_known = known.is_some();

@@ -23,7 +23,8 @@ impl Client {
         self.http.json(&Call::new("GET /api/v1/alerts", &[]))
     }
 
-    /// Returns all pipelines, including those of an embedding program, and the alerts under these thresholds.
+    /// Returns all pipelines, including the pipelines of a program that embeds the server. Also returns the
+    /// alerts, evaluated with these thresholds.
     pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview, Error> {
         self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
             ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
@@ -55,7 +56,7 @@ impl Pipeline {
         self.client.read_health(&self.call("GET /api/v1/disruptor/{pipeline}/health"))
     }
 
-    /// Returns its metrics, in the text format of Prometheus.
+    /// Returns the pipeline's metrics, in the Prometheus text format.
     pub fn metrics(&self) -> Result<String, Error> {
         self.client.http.fetch(&self.call("GET /api/v1/disruptor/{pipeline}/metrics"))
     }

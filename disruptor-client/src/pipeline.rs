@@ -35,27 +35,29 @@ impl Pipeline {
     }
 
     /// Returns the definition, so that you can edit it and pass it to [`change`](Self::change). Keys that
-    /// this client doesn't know are preserved. Secrets are masked as `***`, which the server rejects, so set
-    /// any stage with secrets again.
+    /// this client doesn't know are preserved. Secrets are masked as `***`, and the server rejects that
+    /// value. You must therefore redefine any stage that has secrets.
     pub fn definition(&self) -> Result<Definition, Error> {
         let definition = serde_json::from_value(self.get()?.definition);
         definition.map_err(|error| self.client.http.wrong(error.to_string()))
     }
 
-    /// Starts its stages.
+    /// Starts the pipeline's stages.
     pub fn start(&self) -> Result<PipelineStatus, Error> {
         self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/start").idempotent())
     }
 
-    /// Stops its stages. Clients can still publish and read.
+    /// Stops the pipeline's stages. Clients can still publish and read.
     pub fn stop(&self) -> Result<PipelineStatus, Error> {
         self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").idempotent())
     }
 
-    /// Changes the definition. The events stay, and stages with the same name resume at their positions.
+    /// Changes the definition. The events are kept, and stages that keep their name resume at their
+    /// positions.
     ///
     /// # Errors
-    /// [`Error::Refused`] with all errors of the definition, or if a stage is too busy to be replaced.
+    /// Returns [`Error::Refused`] if the definition is invalid, listing all its errors, or if a stage is too
+    /// busy to be replaced.
     pub fn change(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
         self.change_to(serde_json::to_vec(definition).map_err(Error::data)?)
     }
@@ -67,7 +69,7 @@ impl Pipeline {
             .json(&self.call("PUT /api/v1/disruptor/{pipeline}").body("text/plain", text.as_ref()))
     }
 
-    /// Deletes it with all its events.
+    /// Deletes the pipeline with all its events.
     pub fn delete(&self) -> Result<(), Error> {
         let (call, mut may_be_deleted) = (self.call("DELETE /api/v1/disruptor/{pipeline}"), false);
         let delete = || match self.client.http.attempt(&call) {
@@ -80,7 +82,7 @@ impl Pipeline {
         self.client.http.repeat(delete, true)
     }
 
-    /// Returns the stages and their order, also as drawings.
+    /// Returns the stages and their order, both as data and as drawings.
     pub fn topology(&self) -> Result<Topology, Error> {
         self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/topology"))
     }

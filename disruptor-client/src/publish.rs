@@ -44,8 +44,9 @@ pub struct Message<'a> {
 }
 
 impl Client {
-    /// Publishes events to several pipelines in one request, and returns the acknowledgement of each. If a
-    /// pipeline doesn't exist or an event is invalid, nothing is published. `id` is as in [`Message::id`].
+    /// Publishes events to several pipelines in one request, and returns each pipeline's acknowledgement. If
+    /// a pipeline doesn't exist or an event is invalid, nothing is published. `id` works like
+    /// [`Message::id`].
     pub fn publish_to_several<T: Serialize>(
         &self,
         events: &BTreeMap<&str, Vec<T>>,
@@ -206,8 +207,8 @@ impl Message<'_> {
             let can_repeat = error.is_without_effect() && error.is_temporary();
             if can_repeat {
                 let new = error.stored();
-                // Blank lines replace the stored ones, so that line numbers in errors still refer to the
-                // whole text.
+                // Replace the lines that were already stored with blank lines, so that line numbers in errors
+                // still refer to the original text.
                 let (end, count) = end_of_events(&lines, new);
                 lines.to_mut().splice(..end, std::iter::repeat_n(b'\n', count as usize));
                 stored += new;
@@ -218,8 +219,8 @@ impl Message<'_> {
         }
     }
 
-    /// Publishes data that is already serialized. With the media type `application/json`, it is one value, an
-    /// array of events or several values; with any other type, the bytes are a single event.
+    /// Publishes data that is already serialized. With the media type `application/json`, the data may be one
+    /// value, an array of events, or several values. With any other media type, the bytes are a single event.
     pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published, Error> {
         let id = self.id.clone().or_else(|| self.new_key());
         self.send(media_type, bytes, id.as_deref(), true)

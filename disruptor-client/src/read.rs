@@ -77,7 +77,7 @@ impl Read {
         Events { lines: self.lines(), data: std::marker::PhantomData }
     }
 
-    /// Returns the events as the server sends them: a line of JSON each.
+    /// Returns the events as the server sends them, one line of JSON per event.
     pub fn lines(self) -> Lines {
         Lines { read: self, response: None, line: vec![], last_id: vec![], instance: None, has_ended: false }
     }
@@ -118,8 +118,8 @@ pub struct Lines {
     line: Vec<u8>,
     /// The last event read, as `SEQUENCE@TIME`. It lets the server detect that the pipeline was replaced.
     last_id: Vec<u8>,
-    /// Distinguishes the pipeline from others that had its name. Older servers send no instance, and reject
-    /// an id that has one.
+    /// Distinguishes this pipeline from earlier pipelines with the same name. Older servers send no instance,
+    /// and reject an id that includes one.
     instance: Option<String>,
     has_ended: bool,
 }
@@ -165,8 +165,8 @@ impl Lines {
         Ok(Some((sequence, &self.line)))
     }
 
-    /// Whether at least part of the next event is already buffered. If not, flush your output: the next call
-    /// may block.
+    /// Whether at least part of the next event is already buffered. If not, the next call may block, so flush
+    /// your output first.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.response.as_ref().is_some_and(|response| !response.buffer().trim_ascii_start().is_empty())
@@ -186,7 +186,7 @@ impl Lines {
             let is_quiet = self.read.follows && matches!(cause, Some(ureq::Error::Timeout(Timeout::PerRead)));
             return Err(if is_quiet { Gap::Quiet } else { Gap::Failed(http.broken(&error)) });
         }
-        // Spaces are the heartbeats of a quiet connection.
+        // The server sends spaces as heartbeats on an idle connection.
         self.line.drain(..self.line.len() - self.line.trim_ascii_start().len());
         if self.line.is_empty() {
             return Err(Gap::End);

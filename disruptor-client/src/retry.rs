@@ -34,7 +34,8 @@ impl Http {
         }
     }
 
-    /// Sends a request, and reads its response. A connection that breaks meanwhile fails the attempt.
+    /// Sends a request, and reads its response. If the connection breaks while the response is being read,
+    /// the attempt counts as failed.
     pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
         self.repeat(|| self.text(&mut self.attempt(call)?), call.is_idempotent)
     }
@@ -47,7 +48,7 @@ impl Http {
 /// The state of the retries of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Retries {
-    /// When the first error occurred since the server was last reached.
+    /// The time of the first error since the server was last reached.
     begun: Option<Instant>,
     /// Created at the first delay, because readers create a `Retries` for each event.
     backoff: Option<ExponentialBackoff>,

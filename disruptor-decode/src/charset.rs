@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind};
 pub(crate) enum Charset {
     /// Buffers the first bytes until they reveal the encoding.
     Unknown(Vec<u8>),
-    /// Passes through without a copy. Each format validates what it needs to.
+    /// The input is passed through without a copy. Each format does its own UTF-8 validation where needed.
     Utf8,
     Utf16(encoding_rs::Decoder),
 }
@@ -29,7 +29,8 @@ impl fmt::Debug for Charset {
 }
 
 impl Charset {
-    /// Returns a chunk as UTF-8 without a byte order mark. If it has an error, returns the part before it.
+    /// Converts a chunk to UTF-8 without a byte order mark. If the chunk has an encoding error, this returns
+    /// the part before the error.
     #[inline]
     pub(crate) fn convert(&mut self, chunk: Bytes, is_last: bool) -> (Bytes, Option<Error>) {
         match self {
@@ -37,7 +38,8 @@ impl Charset {
             Self::Utf16(decoder) => from_utf16(decoder, &chunk, is_last),
             Self::Unknown(head) => {
                 let head = if head.is_empty() { chunk } else { [head, &chunk[..]].concat().into() };
-                // Two ASCII characters are enough: a client may send a short line and wait for the response.
+                // Decide after only two ASCII characters, because a client may send a short line and then
+                // wait for the response.
                 let is_ascii = |byte: &u8| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..=b'~');
                 if !is_last && head.len() < 4 && !head.get(..2).is_some_and(|it| it.iter().all(is_ascii)) {
                     *self = Self::Unknown(head.to_vec());

@@ -5,7 +5,8 @@ use std::ops::Range;
 /// The maximum nesting depth: `Levels` has a bit for each level.
 pub(crate) const MAX_DEPTH: u32 = u128::BITS;
 
-/// The open arrays and objects. The lowest bit belongs to the innermost, and is set for an object.
+/// A stack of the open arrays and objects, one bit per level. The lowest bit is the innermost level. A set
+/// bit means an object.
 #[derive(Default)]
 struct Levels {
     kinds: u128,
@@ -196,7 +197,8 @@ mod tests {
 
     use super::*;
 
-    /// Valid JSON in every spelling. Strings are long enough to put each escape at each offset of a word.
+    /// Generates valid JSON in all its syntactic variants. Strings are long enough that each escape can occur
+    /// at each offset within an eight-byte word.
     fn json() -> impl Strategy<Value = String> {
         let space = || select(&["", "", " ", "\n", "\t\r"][..]);
         let pieces =
@@ -237,7 +239,8 @@ mod tests {
     }
 
     proptest! {
-        /// Mutations of valid JSON exercise both sides of every rule, which random text doesn't.
+        /// Mutating valid JSON produces inputs just inside and just outside every rule. Random text doesn't
+        /// do that.
         #[test]
         fn agrees_with_serde_json_on_valid_json_and_on_every_mutation(text in json(), at in any::<Index>()) {
             prop_assert!(is_value(text.as_bytes()), "{text:?}");

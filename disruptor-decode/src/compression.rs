@@ -41,12 +41,12 @@ pub struct Decompressed<'a> {
 /// Decompresses a source if it begins like gzip or zstd, and passes it through otherwise.
 ///
 /// # Errors
-/// Returns the error of the first read, or [`io::ErrorKind::Unsupported`] for another compression.
+/// Returns the error of the first read, or [`io::ErrorKind::Unsupported`] for any other compression format.
 pub fn decompress<'a>(mut source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
     let mut head = Vec::new();
     let could_be =
         |head: &[u8]| CONTAINERS.iter().any(|(magic, _)| magic.len() > head.len() && magic.starts_with(head));
-    // Byte by byte, so that a short first line from a pipe isn't held back.
+    // Read byte by byte, so that a short first line from a pipe isn't delayed.
     while could_be(&head) && source.by_ref().take(1).read_to_end(&mut head)? > 0 {}
     let container = container(&head);
     let whole = Cursor::new(head).chain(source);

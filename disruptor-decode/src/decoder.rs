@@ -11,7 +11,8 @@ use crate::options::{Format, Options, Schema};
 use crate::table::{BATCH_FACTOR, Table, looks_like_header};
 use crate::values::{Values, is_unfinished};
 
-/// How much of the first line is used to detect the format. An array may have all its events on that line.
+/// The maximum number of bytes of the first line that are used to detect the format. The line can be very
+/// long, because it may hold a whole array of events.
 const MAX_FIRST_LINE_BYTES: usize = 64 << 10;
 
 /// Decodes input that arrives in chunks. [`push`](Self::push) each chunk, and iterate to get the complete
@@ -24,12 +25,12 @@ pub struct Decoder {
     options: Options,
     charset: Charset,
     layout: Layout,
-    /// UTF-8 that isn't split yet.
+    /// UTF-8 input that hasn't been split into events yet.
     text: Bytes,
     end: End,
     /// Whether the last attempt found no complete event in `text`.
     is_starved: bool,
-    /// An error to return after the events that were returned last.
+    /// An error that follows the most recently returned events, and is returned next.
     error: Option<Error>,
     /// An error to return once `text` is used up.
     charset_error: Option<Error>,
@@ -37,7 +38,8 @@ pub struct Decoder {
 
 #[derive(Debug)]
 enum Layout {
-    /// The format will be detected from the first non-blank line. Counts the blank lines before it.
+    /// The format will be detected from the first non-blank line. The number counts the blank lines skipped
+    /// so far.
     Unknown(u64),
     Lines(Lines),
     Values(Values),
@@ -74,9 +76,9 @@ impl Decoder {
         Self { charset: Charset::Utf8, layout, ..Self::new(options) }
     }
 
-    /// Returns the number of trailing bytes that aren't decoded yet, and the number of lines before them, if
-    /// another decoder can [`resume`](Self::resume) there. That is only possible for UTF-8 with one event per
-    /// line.
+    /// Returns a point at which another decoder can [`resume`](Self::resume). It consists of the number of
+    /// trailing bytes that aren't decoded yet, and the number of lines before them. Resuming is only possible
+    /// for UTF-8 with one event per line, so other input returns `None`.
     #[must_use]
     pub fn checkpoint(&self) -> Option<(usize, u64)> {
         match (&self.charset, &self.layout) {
@@ -116,7 +118,7 @@ impl Decoder {
         }
     }
 
-    /// Returns what a table has shown about itself so far.
+    /// Returns the CSV schema that has been inferred so far.
     #[must_use]
     pub fn schema(&self) -> Option<Schema> {
         if let Layout::Table(table) = &self.layout { table.schema() } else { None }
@@ -149,7 +151,7 @@ impl Decoder {
             return;
         }
         let (chunk, error) = self.charset.convert(chunk, end == End::Finished);
-        // A long line may arrive in many small chunks, and isn't searched again for each.
+        // A long line may arrive in many small chunks. Avoid rescanning the line for each chunk.
         let may_complete = end != End::Open
             || !matches!(self.layout, Layout::Lines(_) | Layout::Table(_))
             || self.text.len() + chunk.len() > self.options.max_event_bytes

@@ -16,7 +16,7 @@ pub struct Error {
     pub text: String,
     /// The fix.
     pub help: Option<String>,
-    /// Whether nothing after it can be decoded. Otherwise it concerns one line, row or value.
+    /// Whether the rest of the input can't be decoded. A non-fatal error affects only one line, row or value.
     pub is_fatal: bool,
 }
 
@@ -28,8 +28,8 @@ pub enum ErrorKind {
     Invalid,
     /// The data isn't JSON, but may be in another format.
     NotJson,
-    /// A CSV value is ambiguous or unexpected, and one of the [`CsvOptions`](crate::CsvOptions) would resolve
-    /// that.
+    /// A CSV value is ambiguous or unexpected. Setting one of the [`CsvOptions`](crate::CsvOptions) would
+    /// resolve the error.
     Ambiguous,
     /// The encoding or compression isn't supported.
     Encoding,
@@ -73,7 +73,7 @@ impl Error {
         Self::invalid("the request has no event").help("send one: curl -d '{\"quantity\": 5}' URL")
     }
 
-    /// Replaces the hint, so that a caller can use the syntax that its users write.
+    /// Replaces the hint, so that a caller can phrase it in its own option syntax.
     #[must_use]
     pub fn help(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }

@@ -37,7 +37,7 @@ impl Events {
     /// Events that are JSON, and may span lines.
     pub(crate) fn json(mut text: Bytes, ranges: Vec<Range<usize>>) -> Self {
         if ranges.iter().any(|range| memchr::memchr2(b'\n', b'\r', &text[range.clone()]).is_some()) {
-            // JSON strings can't contain line breaks, so these are only white space.
+            // JSON strings can't contain literal line breaks, so any line breaks here are just whitespace.
             text = text.iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte }).collect();
         }
         Self::new(text, ranges, true)
@@ -67,7 +67,7 @@ impl Events {
             let ranges = iter::once(range_of(event)).collect();
             return Ok(Self::new(text, ranges, true));
         }
-        // Larger ones usually have an array.
+        // Larger requests usually contain an array.
         if let Some(ranges) = find_elements(json.as_bytes()) {
             return Ok(Self::json(text, ranges));
         }

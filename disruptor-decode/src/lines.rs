@@ -16,7 +16,7 @@ pub(crate) struct Step {
     pub(crate) events: Option<Events>,
     /// The error that follows the events, if any.
     pub(crate) error: Option<Error>,
-    /// Whether it has stopped early, to limit the size of the events.
+    /// Whether the splitter stopped early, to limit the total size of the events.
     pub(crate) is_full: bool,
 }
 
@@ -36,8 +36,8 @@ pub(crate) enum End {
 #[derive(Debug)]
 pub(crate) struct Lines {
     is_json: bool,
-    /// Whether a lone CR ends a line. In plain text it only does if the first line ends with one; otherwise a
-    /// CR is more likely to redraw a progress bar.
+    /// Whether a lone CR ends a line. In plain text, it does so only if the first line ends with a lone CR.
+    /// Otherwise a CR more likely comes from a progress bar being redrawn.
     ends_at_cr: Option<bool>,
     /// The number of lines that have ended.
     count: u64,
@@ -52,7 +52,8 @@ impl Lines {
         Self { is_json, ends_at_cr, count, is_after_cr: false, is_discarding: false }
     }
 
-    /// Returns the number of lines so far, if [`new`](Self::new) can restore the state from that.
+    /// Returns the number of lines so far, if that number is all that [`new`](Self::new) needs to restore the
+    /// state.
     pub(crate) fn checkpoint(&self) -> Option<u64> {
         let is_plain = self.count > 0 && self.ends_at_cr == Some(self.is_json);
         (is_plain && !self.is_after_cr && !self.is_discarding).then_some(self.count)
@@ -100,7 +101,7 @@ impl Lines {
                     ranges.push(begin..begin + line.strip_suffix(b"\r").unwrap_or(line).len());
                 }
             } else {
-                // Concatenated files have a byte order mark each.
+                // In concatenated files, each file may begin with a byte order mark.
                 let skipped = if line.starts_with(BOM) { BOM.len() } else { 0 };
                 let value = line[skipped..].trim_ascii_end();
                 let is_utf8 = || valid.is_none_or(|valid| at <= valid) || str::from_utf8(value).is_ok();
@@ -120,7 +121,8 @@ impl Lines {
     }
 }
 
-/// Whether a line is complete without a line break. A number could get more digits.
+/// Whether a line is known to be complete even without a line break. A number isn't, because more digits may
+/// follow.
 pub(crate) fn is_closed(line: &[u8]) -> bool {
     matches!(line.trim_ascii_end(), [.., b'}' | b']']) && is_value(line)
 }

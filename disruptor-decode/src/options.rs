@@ -74,7 +74,7 @@ pub struct CsvOptions {
     pub(crate) predecessor: Option<Schema>,
 }
 
-/// What a table has shown about itself: its names, types, separator and decimal mark.
+/// What was inferred from a CSV table: its column names, types, separator and decimal mark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
     pub(crate) columns: Vec<(String, Option<ColumnType>)>,
@@ -125,7 +125,7 @@ impl CsvOptions {
     /// Sets the separator: an ASCII punctuation mark, a space, or `tab`.
     ///
     /// # Errors
-    /// Returns the cause if this can't be a separator.
+    /// Returns an error message if the string isn't a valid separator.
     pub fn set_separator(&mut self, separator: &str) -> Result<(), String> {
         self.separator = Some(match separator.as_bytes() {
             b"tab" | b"\\t" | b"\t" => b'\t',
@@ -135,7 +135,8 @@ impl CsvOptions {
         Ok(())
     }
 
-    /// Sets the table that this one continues if it has no header, as a log does after its rotation.
+    /// Sets the schema of the previous table. It is used if this table has no header, as can happen after a
+    /// log is rotated.
     pub fn set_predecessor(&mut self, schema: Schema) {
         self.predecessor = Some(schema);
     }
@@ -153,9 +154,9 @@ impl CsvOptions {
     /// Sets types from a list such as `zip:string,price:number`.
     ///
     /// # Errors
-    /// Returns the cause if the list is malformed.
+    /// Returns an error message if the list is malformed.
     pub fn set_types(&mut self, mut list: &str) -> Result<(), String> {
-        // A column's name may have commas and colons, so an entry ends at the first type that fits.
+        // A column name may contain commas and colons, so an entry ends at the first valid type name.
         while !list.is_empty() {
             let entry = list.match_indices(':').find_map(|(at, _)| {
                 let (kind, rest) = list[at + 1..].split_once(',').unwrap_or((&list[at + 1..], ""));

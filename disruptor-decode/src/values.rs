@@ -49,7 +49,7 @@ impl Values {
             }
             let begin = skip_space(text, consumed);
             let Some(first) = text.get(begin) else {
-                // A CR stays until it is clear whether an LF belongs to it.
+                // Leave a trailing CR unconsumed until it is known whether an LF follows.
                 consumed = consumed.max(begin - usize::from(text.ends_with(b"\r")));
                 if end == End::Finished && self.state != State::Outside {
                     error = Some(syntax(location(self.at, begin), "the array isn't closed").fatal());
@@ -63,7 +63,8 @@ impl Values {
                 (State::AfterBracket | State::AfterElement, b']') => (begin + 1, State::Outside),
                 (State::AfterElement, b',') => (begin + 1, State::AfterComma),
                 (State::AfterElement, b'{') if location(self.at, begin).bytes == 0 => {
-                    // These are lines, after one that was cut off.
+                    // A `{` at the start of a line means that the input has one value per line, and that the
+                    // previous line was truncated.
                     error = Some(syntax(location(self.at, begin), "the array above isn't closed"));
                     (begin, State::Outside)
                 }
@@ -125,7 +126,8 @@ fn value_length(
 /// Whether the input is a prefix of a JSON value.
 pub(crate) fn is_unfinished(text: &[u8]) -> bool {
     let is_cut = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
-    // serde_json calls a number invalid if it ends before a digit that it needs.
+    // serde_json reports a number that is cut off before a required digit as invalid, rather than as
+    // incomplete.
     let needs_digit = matches!(text, [.., b'-' | b'+' | b'.' | b'e' | b'E']);
     is_cut(text)
         || needs_digit && {

@@ -5,7 +5,7 @@ use disruptor_decode::{Decoder, Events, Format, Options, decode};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// Returns the events so far, and each error after a `!`.
+/// Returns the events decoded so far. Errors are included, prefixed with `!`.
 fn drain(decoder: &mut Decoder) -> Vec<String> {
     let texts = |events: Events| events.iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
     decoder.flat_map(|found| found.map_or_else(|error| vec![format!("!{error}")], texts)).collect()
@@ -22,7 +22,7 @@ fn in_chunks(bytes: &[u8], size: usize, options: &Options) -> Vec<String> {
     found
 }
 
-/// An expected error needs only the start of its text.
+/// An expected error only has to match the start of the error message.
 #[track_caller]
 fn check_with(options: &Options, text: &str, expected: &[&str]) {
     let found = in_chunks(text.as_bytes(), usize::MAX, options);
@@ -45,7 +45,7 @@ fn check(format: Format, text: &str, expected: &[&str]) {
     check_with(&Options::new(format), text, expected);
 }
 
-/// Checks the values of a column `v` beside another one.
+/// Checks the decoded values of column `v` in a table with two columns.
 #[track_caller]
 fn check_column(separator: char, cells: &[&str], expected: &[&str]) {
     let rows: String = cells.iter().map(|cell| format!("x{separator}{cell}\n")).collect();
@@ -304,7 +304,7 @@ fn file_names_promise_formats() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Also shows that no text panics, and that every event is JSON.
+    /// This also checks that no input causes a panic, and that every event is JSON.
     #[test]
     fn chunks_make_no_difference_to_any_text(
         format in select(&[Format::Ndjson, Format::Json, Format::Csv, Format::Text, Format::Detect][..]),

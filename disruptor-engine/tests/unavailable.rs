@@ -7,7 +7,7 @@ use disruptor_engine::{AgentOptions, CommitError, Context, Engine, Message, Publ
 use disruptor_journal::faults::{fail, mend};
 use testkit::{LONG, within};
 
-/// Until then, a test repairs the disk.
+/// How long a test waits for a commit before it repairs the disk.
 const PATIENCE: Duration = Duration::from_millis(50);
 
 /// "No space left on device".

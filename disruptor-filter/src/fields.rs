@@ -1,5 +1,5 @@
-//! The fast path. Most filters look only at a few fields of the event, as `.side == "sell" and .price < 200`
-//! does. Then only those are built, and the same evaluator runs on them.
+//! The fast path. Most filters read only a few fields of the event, as `.side == "sell" and .price < 200`
+//! does. For such a filter, only those fields are parsed into values, and the normal evaluator runs on them.
 
 use crate::limits::deeper;
 use crate::tree::{Constant, Id, Node, Tree};
@@ -23,7 +23,7 @@ pub(crate) fn extract(tree: &mut Tree, root: Id) -> Option<Vec<String>> {
     Some(keys)
 }
 
-/// Visits the nodes whose input is the event. Fails at one that may need all of it.
+/// Visits the nodes whose input is the event. Fails if any of them may need the whole event.
 fn find(tree: &Tree, id: Id, uses: &mut Vec<(Id, Id, String)>) -> Option<()> {
     let parts = match &tree.nodes[id] {
         Node::Constant(_) | Node::Variable(_) | Node::Metadata(_) => Vec::new(),

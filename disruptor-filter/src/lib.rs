@@ -1,7 +1,7 @@
 //! [jq](https://jqlang.org/manual/) filters for events, with the results of jq 1.8.
 //!
-//! A filter is a function of its event: it has no clock, environment or further input, and its limits count
-//! steps rather than time. So anybody can apply it again, and get the same result.
+//! A filter is a pure function of its event. It has no access to a clock, the environment or other input, and
+//! its limits count steps rather than time. Applying it again therefore always gives the same result.
 //!
 //! ```
 //! use disruptor_filter::{Metadata, Program};

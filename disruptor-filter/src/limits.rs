@@ -1,5 +1,5 @@
-//! What a filter may use for one event. Limits count work and never time, so that an event gives the same
-//! result on every machine, however often it is read.
+//! The resources that a filter may use for one event. Limits count work rather than time, so that an event
+//! gives the same result on every machine and on every read.
 
 use std::cell::Cell;
 
@@ -15,7 +15,7 @@ pub(crate) const MAX_PADDING: usize = 1_000_000;
 /// The maximum number of loop iterations and recursive calls.
 const MAX_STEPS: u64 = if cfg!(test) { 100_000 } else { 10_000_000 };
 
-/// The maximum depth of nested evaluation. It fits on the large stack, even in a debug build.
+/// The maximum depth of nested evaluation. This depth fits on the large stack, even in a debug build.
 const MAX_DEPTH: u32 = 50_000;
 
 /// The depth that fits on the caller's stack.
@@ -52,7 +52,8 @@ impl Budget {
         Self { steps: Cell::new(MAX_STEPS), depth: Cell::new(depth), ran_out_of_depth: Cell::new(false) }
     }
 
-    /// Runs a filter on the caller's stack, and once more on a large one if it went too deep for that.
+    /// Runs a filter on the caller's stack. If the filter recurses too deeply for that stack, it is rerun on
+    /// a large stack.
     pub(crate) fn with<T>(mut run: impl FnMut(&Self) -> T) -> T {
         let shallow = Self::new(SHALLOW_DEPTH);
         let result = run(&shallow);

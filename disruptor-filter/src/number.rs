@@ -1,15 +1,15 @@
-//! Numbers as jq has them: a literal keeps all its digits, and arithmetic works on doubles.
+//! Numbers with jq's semantics. A literal keeps all its digits, but arithmetic uses doubles.
 
 use std::cmp::Ordering;
 use std::fmt::Write;
 
-/// The significant digits of a literal that count when it becomes a double.
+/// The number of significant digits that are used when a literal is converted to a double.
 const DOUBLE_DIGITS: usize = 17;
 
 /// Literals with a larger exponent become infinite or zero.
 const MAX_EXPONENT: i64 = 999_999_999;
 
-/// What a piece of text is as a number.
+/// The kind of number that a string represents.
 pub(crate) enum Parsed {
     /// A finite decimal, which the other functions here accept.
     Literal,
@@ -63,7 +63,7 @@ pub(crate) fn is_zero(literal: &str) -> bool {
 /// A literal as `digits` times ten to the `exponent`.
 struct Decimal {
     is_negative: bool,
-    /// Without leading zeros, so zero has none.
+    /// The digits without leading zeros. For zero, the string is empty.
     digits: String,
     exponent: i64,
 }
@@ -82,7 +82,8 @@ impl Decimal {
         }
     }
 
-    /// The number of digits before the decimal point; negative for zeros after it.
+    /// The number of digits before the decimal point. It is negative if zeros follow the point, as in
+    /// `0.001`.
     fn point(&self) -> i64 {
         self.digits.len().max(1) as i64 + self.exponent
     }
@@ -149,7 +150,7 @@ pub(crate) fn compare(left: &str, right: &str) -> Ordering {
     if let (Some(left), Some(right)) = (small_integer(left), small_integer(right)) {
         return left.cmp(&right);
     }
-    // Doubles tell apart all decimals of up to 15 digits in their normal range.
+    // Within the normal range of doubles, distinct decimals of up to 15 digits convert to distinct doubles.
     let is_short = |text: &str| text.len() <= 15 && !text.bytes().any(|byte| matches!(byte, b'e' | b'E'));
     if is_short(left) && is_short(right) {
         return to_double(left).partial_cmp(&to_double(right)).unwrap_or(Ordering::Equal);
@@ -183,7 +184,8 @@ pub(crate) fn write_literal(literal: &str, out: &mut String) {
     }
 }
 
-/// Writes the fewest digits that identify a double. JSON has no NaN and no infinity.
+/// Writes the shortest decimal that uniquely identifies a double. NaN and infinity need special handling,
+/// because JSON can't represent them.
 pub(crate) fn write_double(number: f64, out: &mut String) {
     if number.is_nan() {
         return out.push_str("null");

@@ -143,7 +143,7 @@ fn remainder<'a>(left: &Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     }
 }
 
-/// Keeps the digits of a literal.
+/// Negates a number. A literal keeps its digits.
 pub(crate) fn negate<'a>(value: &Value<'a>) -> Outcome<'a> {
     match value {
         Value::Double(number) => Ok((-number).into()),

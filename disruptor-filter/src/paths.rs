@@ -9,8 +9,8 @@ use crate::limits::{MAX_PADDING, deeper};
 use crate::operators::Outcome;
 use crate::value::{Map, Value, sorted_indices};
 
-/// Returns `target[key]`, or `None` for a key of the wrong type, which [`index_error`] explains. The two are
-/// separate because `.[key]?` needs no message.
+/// Returns `target[key]`, or `None` if the key has the wrong type. [`index_error`] builds the message for
+/// that case. It is a separate function because `.[key]?` needs no message.
 #[inline]
 pub(crate) fn try_index<'a>(target: &Value<'a>, key: &Value<'a>) -> Option<Value<'a>> {
     Some(match (target, key) {
@@ -111,7 +111,7 @@ pub(crate) fn set<'a>(target: &mut Value<'a>, path: &[Value<'a>], new: Value<'a>
     put(target, key, child)
 }
 
-/// `key` has passed [`index`].
+/// The caller has already validated `key` with [`index`].
 fn put<'a>(target: &mut Value<'a>, key: &Value<'a>, new: Value<'a>) -> Result<(), String> {
     if target.is_null() {
         *target = if key.as_str().is_some() { Map::default().into() } else { Vec::new().into() };
@@ -204,7 +204,7 @@ fn delete_elements<'a>(items: &mut Vec<Value<'a>>, keys: &[&Value<'a>]) -> Resul
     for key in keys {
         match (key, key.as_f64()) {
             (Value::Object(slice), _) => kept[bounds(slice, items.len()).ok_or(BAD_SLICE)?].fill(false),
-            // jq takes this for the element after the last.
+            // jq treats an index between -1 and 0 as one past the last element, so nothing is deleted.
             (_, Some(index)) if -1.0 < index && index < 0.0 => {}
             (_, Some(_)) => {
                 if let Some(is_kept) = position(key, items.len()).and_then(|at| kept.get_mut(at)) {

@@ -69,8 +69,8 @@ impl Program {
     /// Compiles a filter.
     ///
     /// # Errors
-    /// Every unknown name, and the first syntax error. Builtins that depend on more than the event, such as
-    /// `now`, count as unknown.
+    /// Returns an error for every unknown name, and for the first syntax error. Builtins that depend on more
+    /// than the event, such as `now`, count as unknown.
     pub fn compile(text: &str) -> Result<Self, Vec<CompileError>> {
         let (mut tree, root) = syntax::compile(text)?;
         let fields = fields::extract(&mut tree, root);
@@ -78,13 +78,13 @@ impl Program {
         Ok(Self { tree, root, fields, uses_metadata })
     }
 
-    /// Whether the filter reads its [`Metadata`]. If not, the default will do.
+    /// Whether the filter reads its [`Metadata`]. If not, you can pass the default metadata.
     #[must_use]
     pub fn uses_metadata(&self) -> bool {
         self.uses_metadata
     }
 
-    /// Whether the filter has a result for this JSON, and the first is neither `false` nor `null`.
+    /// Whether the filter has a result for this JSON, and its first result is neither `false` nor `null`.
     ///
     /// # Errors
     /// If the data isn't JSON, or the filter raises an error or exceeds a limit.
@@ -102,7 +102,7 @@ impl Program {
     /// Replaces `output` with the JSON of the filter's result. Returns false if there is none.
     ///
     /// # Errors
-    /// As [`passes`](Self::passes), and if there are several results.
+    /// Fails like [`passes`](Self::passes), and also if the filter has more than one result.
     pub fn map(&self, data: &[u8], metadata: &Metadata<'_>, output: &mut String) -> Result<bool, Error> {
         Budget::with(|budget| {
             output.clear();

@@ -12,7 +12,7 @@ pub(crate) const MAX_ARGUMENTS: usize = 3;
 /// A builtin that computes one value from its input and its arguments.
 pub(crate) type Native = for<'a> fn(Value<'a>, &[Value<'a>]) -> Outcome<'a>;
 
-/// A scalar that threads can share, which a [`Value`] isn't.
+/// A scalar constant. Unlike a [`Value`], it can be shared between threads.
 #[derive(Clone, Debug)]
 pub(crate) enum Constant {
     Null,
@@ -58,7 +58,8 @@ pub(crate) enum Node {
         is_optional: bool,
     },
     Array(Id),
-    /// Keys and values. `{"a\(.b)"}` has no value: it takes the input's, for each key.
+    /// Keys and values. A member such as `{"a\(.b)"}` has no value node, and takes the input's value for each
+    /// key.
     Object(Vec<(Id, Option<Id>)>),
     Pipe(Id, Id),
     Comma(Vec<Id>),
@@ -100,7 +101,8 @@ pub(crate) enum Node {
     Label(Id),
     /// Runs a filter argument.
     Argument(usize),
-    /// `hidden` is the number of bindings made since the definition; a builtin sees none at all.
+    /// `hidden` is the number of bindings created since the function was defined. A builtin sees no bindings
+    /// at all.
     Call {
         function: usize,
         hidden: Option<usize>,
@@ -128,15 +130,15 @@ pub(crate) enum Control {
     Until,
 }
 
-/// Takes a value apart. `?//` gives a binding several of these.
+/// Destructures a value. With `?//`, a binding has several alternative patterns.
 #[derive(Debug, Default)]
 pub(crate) struct Pattern {
     pub(crate) steps: Vec<Step>,
-    /// The part that each variable gets; `None` for a variable of another alternative.
+    /// The part that each variable is bound to, or `None` if the variable belongs to another alternative.
     pub(crate) exports: Vec<Option<usize>>,
 }
 
-/// Runs the node `index` on one part of a value, to get another. Part 0 is the whole.
+/// Runs the node `index` on one part of a value, to produce another part. Part 0 is the whole value.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) from: usize,

@@ -1,7 +1,7 @@
 //! JSON values, and their order.
 //!
-//! Strings and numbers borrow from the event or the filter. Containers are shared until somebody changes
-//! them, and change in place if nobody else has them.
+//! Strings and numbers borrow from the event or the filter. Containers are copy-on-write, so an unshared
+//! container is changed in place.
 
 use std::borrow::{Borrow, Cow};
 use std::cmp::Ordering;
@@ -250,7 +250,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Whether one is a clone of the other, and not merely equal.
+    /// Whether one value is a clone of the other, rather than merely equal to it.
     pub(crate) fn is_identical(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Double(left), Self::Double(right)) => left.to_bits() == right.to_bits(),
@@ -278,8 +278,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// jq's order. It isn't total: NaN is less than itself, and two literals can differ though both equal the
-    /// same double.
+    /// Compares values in jq's sort order. This isn't a total order. NaN is less than itself, and two
+    /// literals can differ even though both equal the same double.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Literal(left), Self::Literal(right)) => number::compare(left, right),

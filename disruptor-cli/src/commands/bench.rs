@@ -73,7 +73,7 @@ impl Bench {
 
     /// Returns the latency of each request and the total duration, in seconds.
     fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64), Failure> {
-        // `{"n":"…"}` has eight bytes around the text.
+        // `{"n":"…"}` adds eight bytes to the string.
         let event = json!({"n": "x".repeat(self.size as usize - 8)}).to_string() + "\n";
         let body = event.repeat(self.batch as usize);
         let begun = Instant::now();

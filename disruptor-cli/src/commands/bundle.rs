@@ -18,7 +18,7 @@ use crate::contexts::Target;
 use crate::failure::{Code, Failure};
 use crate::output::show;
 
-/// How much of the end of the log goes into the bundle.
+/// The maximum number of bytes from the end of the log that are included in the bundle.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Collect diagnostics in one file, for a support request
@@ -46,7 +46,7 @@ pub(crate) struct Bundle {
 struct Part {
     name: &'static str,
     what: &'static str,
-    /// The text, or why it is missing.
+    /// The file's contents, or the reason why they are missing.
     text: Result<Vec<u8>, Failure>,
 }
 

@@ -57,7 +57,7 @@ impl Check {
         for name in
             self.pipelines.iter().filter(|name| !overview.pipelines.iter().any(|it| it.name == **name))
         {
-            // A replica has no status while it is reopened.
+            // A replica has no status while it is being reopened.
             match client.pipeline(name).health() {
                 Ok(_) => {}
                 Err(error) if error.status() == Some(404) => missing.push(name.as_str()),
@@ -67,7 +67,8 @@ impl Check {
         Ok((overview, missing))
     }
 
-    /// Returns the worst level, and all problems, the worst first. Alerts about the server always count.
+    /// Returns the highest severity and all problems, the most severe first. Server-wide alerts are always
+    /// included.
     fn summarize(&self, overview: &Overview, missing: &[&str]) -> (Level, String) {
         let missing =
             missing.iter().map(|name| (Level::Critical, format!("there is no pipeline {}", plain(name))));
@@ -113,7 +114,7 @@ mod tests {
         assert_eq!(check(&[]).summarize(&overview, &[]), slow);
         assert_eq!(check(&["archive"]).summarize(&overview, &[]), (Level::Ok, "1 pipeline works".to_owned()));
         assert_eq!(check(&["ticks"]).summarize(&overview, &["ticks"]).0, Level::Critical);
-        // This version doesn't know the alert's kind.
+        // An alert of a kind that this version doesn't know.
         overview
             .alerts
             .insert(0, build!(Alert { level: AlertLevel::Critical, text: "no memory".to_owned() }));

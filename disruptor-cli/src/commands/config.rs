@@ -149,7 +149,7 @@ mod tests {
         // Enables the settings that are commented out.
         let mut all = String::new();
         let example = EXAMPLE.replace("-> archive >", "-> archive -> (notify, publish, large, score) >");
-        // Except for `ca_files`, because those files would have to exist.
+        // Skip `ca_files`, because the files that it names would have to exist.
         for line in example.lines().filter(|line| !line.starts_with("#: ca_files")) {
             all += line.strip_prefix("#: ").unwrap_or(line);
             all += "\n";

@@ -34,7 +34,8 @@ pub(crate) struct History {
     points: Option<u64>,
 }
 
-/// The metrics of a pipeline or a stage: rate, backlog, p99 and failures. Each has a value for each step.
+/// The metrics of a pipeline or a stage: rate, backlog, p99 and failures. Each metric has one value per time
+/// step.
 type Series<'a> = (&'a str, [&'a [Option<f32>]; 4]);
 
 impl History {
@@ -67,7 +68,7 @@ impl History {
     }
 }
 
-/// Returns a row for each series and each step that was recorded. `column` gets the name of the series.
+/// Returns a row for each series and each recorded time step. The series' name goes into the column `column`.
 fn rows(column: &str, start: &str, step_seconds: u64, all: &[Series<'_>]) -> Vec<Value> {
     let (start, mut rows) = (humantime::parse_rfc3339(start).ok(), Vec::new());
     for (name, metrics) in all {

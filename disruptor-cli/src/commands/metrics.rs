@@ -1,4 +1,5 @@
-//! The rows of `top` and `monitor`: rates from two overviews, and the server's alerts beside them.
+//! The rows of `top` and `monitor`. They combine rates, computed from two consecutive overviews, with the
+//! server's alerts.
 
 use std::time::Instant;
 
@@ -41,7 +42,7 @@ pub(crate) struct Line {
     /// Seconds from the publication of an event until it was handled.
     pub(crate) latency: Option<f64>,
     pub(crate) failed: u64,
-    /// Its worst alert.
+    /// The most severe alert of the pipeline or stage.
     pub(crate) problem: Option<ShownAlert>,
 }
 
@@ -56,7 +57,7 @@ pub(crate) struct ShownAlert {
 }
 
 impl ShownAlert {
-    /// Hints name commands that show events, so they only apply to a served pipeline.
+    /// Hints suggest commands that show events. Those commands only work on a served pipeline.
     fn new(alert: &Alert, is_served: bool) -> Self {
         let name = alert.pipeline.as_deref().unwrap_or_default();
         let command = match (alert.kind, alert.event) {
@@ -106,8 +107,8 @@ impl Pipeline {
     fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
         let rate =
             |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
-        // A pipeline that can't be opened reports zero events. Once it opens, all its events would count as
-        // new.
+        // A pipeline that can't be opened reports zero events. Ignore that sample, or all events would count
+        // as new once the pipeline opens.
         let last = last.filter(|last| last.state != PipelineState::Unavailable);
         let mut stages = vec![];
         for stage in &status.stages {
@@ -136,8 +137,8 @@ impl Pipeline {
 }
 
 impl Metrics {
-    /// Returns the line of an alert's stage, or else of its pipeline. Adds the pipeline's line if it is
-    /// missing.
+    /// Returns the line of an alert's stage, or the line of its pipeline if there is no such stage. Adds the
+    /// pipeline's line if it is missing.
     fn line_of(&mut self, alert: &Alert) -> &mut Line {
         let name = alert.pipeline.as_deref().unwrap_or(SERVER);
         let index = self.pipelines.iter().position(|it| it.line.name == name).unwrap_or_else(|| {
@@ -183,7 +184,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A pipeline that is idle, and one whose second stage is slow.
+    /// An overview with an idle pipeline, and a pipeline whose second stage is slow.
     pub(crate) fn overview(second: u64) -> Overview {
         let events = 10_000 * second;
         let stage = |name: &str, position: u64| {

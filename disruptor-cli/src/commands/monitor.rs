@@ -89,7 +89,7 @@ impl Monitor {
         if let What::Pipeline { name } = &self.what
             && !first.pipelines.iter().any(|it| it.line.name == *name)
         {
-            // The server's error suggests other names.
+            // If the name is wrong, the server's error suggests similar names.
             client.pipeline(name).get()?;
         }
         if let What::System = self.what {

@@ -1,5 +1,5 @@
-//! The overview that `check`, `top` and `monitor` request. These commands have no alert rules of their own:
-//! the server evaluates its rules with the thresholds from their flags.
+//! The overview that `check`, `top` and `monitor` request. These commands have no alert rules of their own.
+//! They send the thresholds from their flags to the server, which evaluates its rules with them.
 
 use std::cell::Cell;
 use std::time::SystemTime;
@@ -22,7 +22,8 @@ pub(crate) struct Limits {
     /// Report a stage as critical after this many seconds on one event [default: the server's, 60]
     #[arg(long, global = true, value_name = "SECONDS")]
     stuck: Option<f64>,
-    /// Whether the server lacks the route that takes limits. Asking again would count as an error there.
+    /// Whether the server is too old to have the route that takes thresholds. Each further request to that
+    /// route would count as an error in the server's metrics.
     #[arg(skip)]
     is_server_old: Cell<bool>,
 }

@@ -66,14 +66,14 @@ impl Ring {
                     found.retain(|name| names.is_empty() || names.contains(name));
                 }
                 let rings = rings.iter().map(|name| self.clean(name, *yes));
-                // A failure to remove one doesn't stop the others from being removed.
+                // If one ring or tap can't be removed, the others are still removed.
                 let cleaned: Vec<_> = rings.chain(taps.iter().map(|name| self.clean_tap(name))).collect();
                 cleaned.into_iter().collect()
             }
         }
     }
 
-    /// Returns the names of all rings, and those of all taps.
+    /// Returns the names of all rings, and the names of all taps.
     fn names(&self) -> Result<(Vec<String>, Vec<String>), Failure> {
         let rings = Opened::list_in(&self.dir);
         rings.and_then(|rings| Ok((rings, TapFile::list_in(&self.dir)?))).map_err(|error| {
@@ -111,7 +111,7 @@ impl Ring {
         })
     }
 
-    /// Returns a tap's row in the list. Its backlog is that of the observers that gate it.
+    /// Returns a tap's row in the list. The row shows the backlog of the observers that gate the tap.
     fn tap_row(&self, name: &str) -> Value {
         let tap = match self.open_tap(name) {
             Ok(tap) => tap,

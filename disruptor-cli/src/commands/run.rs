@@ -54,7 +54,7 @@ impl Run {
         let mut printer = Printer::new(&local.pipelines()[0], self.after.as_deref())?;
         let mut shown = BTreeMap::new();
         let is_interrupted = loop {
-            // Checked before printing, so that the last events aren't missed.
+            // Check for the end before printing, so that the last events aren't missed.
             let has_ended = local.has_ended();
             printer.print()?;
             warn(local.pipelines(), &mut shown);
@@ -95,7 +95,7 @@ fn no_directory(error: io::Error) -> Failure {
     Failure::new(Code::Failed, text).help("name another directory with `--data DIR`")
 }
 
-/// Prints each error that blocks a stage or an input, once.
+/// Prints the errors that block a stage or an input. Each error is printed only once.
 fn warn(pipelines: &[Pipeline], shown: &mut BTreeMap<String, String>) {
     for pipeline in pipelines {
         let status = pipeline.report();
@@ -112,7 +112,7 @@ fn warn(pipelines: &[Pipeline], shown: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Prints the events of a pipeline, a line for each.
+/// Prints the events of a pipeline, one per line.
 struct Printer {
     reader: Option<Reader>,
     out: BufWriter<StdoutLock<'static>>,

@@ -110,7 +110,7 @@ enum Line<'a> {
 
 /// Diffs two lists, by their longest common subsequence.
 fn compare<'a>(expected: &'a [String], found: &'a [String]) -> Vec<Line<'a>> {
-    // The length of the longest common subsequence from each pair of positions onward.
+    // For each pair of positions, the length of the longest common subsequence of the remaining lines.
     let mut equal = vec![vec![0_usize; found.len() + 1]; expected.len() + 1];
     for (i, one) in expected.iter().enumerate().rev() {
         for (j, other) in found.iter().enumerate().rev() {

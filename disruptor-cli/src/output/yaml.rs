@@ -29,7 +29,7 @@ pub(super) fn from_json(json: &RawValue) -> Result<String, serde_saphyr::Seriali
 struct Node<'a, 'b> {
     json: &'a RawValue,
     placeholder: &'b str,
-    /// What the placeholders stand for, in their order.
+    /// The original text of each placeholder, in order.
     literals: &'b RefCell<Vec<Cow<'a, str>>>,
 }
 

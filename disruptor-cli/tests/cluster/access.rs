@@ -1,4 +1,4 @@
-//! NATS as operators set it up: with logins, TLS, limits and outages.
+//! NATS as operators run it, with authentication, TLS, limits and outages.
 
 use std::fs;
 
@@ -90,7 +90,7 @@ fn a_credentials_file_logs_in_to_an_account_with_limits() {
         let node = node(&nats, "", json!({"nats_credentials_file": save(&scratch, "creds", &text)}));
         node.create("first", "1");
 
-        // The list and the first log have reserved 2 of the 2.5 MiB.
+        // The cluster's pipeline list and the first pipeline's log have reserved 2 of the 2.5 MiB.
         let error = node.fail(CREATE, 1);
         assert!(error.contains("no room") && error.contains("`server.cluster.keep`"), "{error}");
         assert!(!node.path("trades").exists());

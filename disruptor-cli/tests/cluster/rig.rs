@@ -57,7 +57,8 @@ impl Nats {
         self.server.kill();
     }
 
-    /// Restarts it with the data that [`back_up`](Self::back_up) has saved, or without any.
+    /// Restarts the nats-server with the data that [`back_up`](Self::back_up) saved, or with no data if there
+    /// is no backup.
     pub(crate) fn roll_back(&mut self) {
         self.kill();
         let [store, backup] = ["store", "backup"].map(|name| self.directory.path().join(name));
@@ -153,7 +154,7 @@ impl Node {
         self.directory.path().join("data").join(inside)
     }
 
-    /// Returns its gossip address. Only works while it knows no other server.
+    /// Returns the server's gossip address. This only works while the server knows no other server.
     pub(crate) fn gossip(&self) -> String {
         self.json(&["cluster", "members"])[0]["address"].as_str().expect("an address").to_owned()
     }
@@ -183,7 +184,7 @@ impl Node {
         });
     }
 
-    /// Waits until the server says that its first replica has a problem with this text.
+    /// Waits until the server reports a problem with this text for its first replica.
     pub(crate) fn wait_for_problem(&self, text: &str) {
         self.wait_for_text("/api/v1/cluster", "/pipelines/0/problem", text);
     }
@@ -215,7 +216,8 @@ impl Node {
         });
     }
 
-    /// Waits until its disk has the record of a pipeline with events, and returns the id.
+    /// Waits until the server has recorded on disk that the pipeline has events, and returns the pipeline's
+    /// id.
     pub(crate) fn saved_id(&self, pipeline: &str) -> u64 {
         eventually(|| {
             let text = fs::read(self.path(pipeline).join("declaration.json")).map_err(|it| it.to_string())?;

@@ -28,7 +28,7 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
         c.wait_for_alert("a local pipeline has that name");
-        // Its command line still asks for a local `orders`.
+        // The server's command line still names `orders` as a local pipeline.
         a.kill();
         a.resume();
         b.retry(&["cluster", "promote", "orders"]);

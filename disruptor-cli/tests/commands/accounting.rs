@@ -1,8 +1,8 @@
-//! Every event is accounted for, through random restarts, kills, changed definitions under a backlog, and
-//! pipelines that are deleted and created again.
+//! Checks that every event is accounted for. The test randomly restarts and kills the server, changes
+//! definitions while there is a backlog, and deletes and recreates pipelines.
 //!
-//! The test uses only HTTP, so `DISRUPTOR_PROGRAM` can name another build. `DISRUPTOR_SEEDS` sets how many
-//! seeds run.
+//! The test uses only HTTP, so you can set `DISRUPTOR_PROGRAM` to test another build. `DISRUPTOR_SEEDS` sets
+//! the number of seeds to run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -35,7 +35,7 @@ const RISK: &str = r#"while read -r line; do case "$line" in *5}) echo false;; *
 #[derive(Default)]
 struct Receiver {
     is_down: bool,
-    /// The events that it has accepted, by the path of the request.
+    /// The accepted events, keyed by the path of the request.
     accepted: BTreeMap<String, BTreeSet<u64>>,
 }
 
@@ -105,7 +105,7 @@ impl Drop for Server {
     }
 }
 
-/// A pipeline `risk -> check -> shape -> WEBHOOK`, and what has happened to it.
+/// A model of the pipeline `risk -> check -> shape -> WEBHOOK`, with its history.
 struct Model {
     server: Server,
     receiver: Arc<Mutex<Receiver>>,
@@ -113,9 +113,10 @@ struct Model {
     /// The index of the filter, or `None` while the pipeline has none.
     filter: Option<usize>,
     map: usize,
-    /// The webhook's name. Each rename and each new pipeline brings a new one.
+    /// The webhook's name. It changes with each rename and each new pipeline.
     webhook: String,
-    /// The pipeline's events, each with whether a filter that was defined since then drops it.
+    /// The pipeline's events. The flag says whether any filter that was in effect since the event was
+    /// published drops it.
     events: BTreeMap<u64, bool>,
     /// After a kill, events are handled again, perhaps with a different result.
     was_killed: bool,
@@ -162,7 +163,7 @@ impl Model {
         }
     }
 
-    /// Checks what holds at any time.
+    /// Checks the invariants that must hold at any time.
     fn check_sums(&mut self) {
         for stage in self.server.stages() {
             let sum =
@@ -207,7 +208,7 @@ impl Model {
     }
 }
 
-/// Runs random steps. Returns the counts that were wrong.
+/// Runs random steps. Returns a description of each count that was wrong.
 fn run(seed: u64) -> Vec<String> {
     let (scratch, mut random) = (tempfile::tempdir().expect("a directory"), fastrand::Rng::with_seed(seed));
     let (listener, receiver) = (TcpListener::bind("127.0.0.1:0").expect("a free port"), Arc::default());
@@ -269,7 +270,8 @@ fn run(seed: u64) -> Vec<String> {
 fn every_event_is_delivered_filtered_rejected_or_dead_and_the_counts_add_up() {
     within("every event is accounted for", || {
         let seeds = std::env::var("DISRUPTOR_SEEDS").map_or(3, |seeds| seeds.parse().expect("a number"));
-        // A vanished event is the worse fault, so wrong counts are reported last.
+        // A lost event is worse than a wrong count, so wrong counts are only reported after all seeds have
+        // run.
         let wrong: Vec<_> = (1..=seeds).flat_map(run).collect();
         assert!(wrong.is_empty(), "{} wrong counts, first {}", wrong.len(), wrong[0]);
     });

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::{PROGRAM, errors};
 
-// A `$` marks each renamed key. Their values aren't the defaults.
+// A `$` marks each renamed key. These keys have non-default values.
 const ENGINE: &str = "defaults:\n  $min_backoff: 1 s\n  $max_backoff: 2 s\n";
 const SERVER: &str = "server:
   limits: {$max_request: 1 MiB, $requests_per_second: 7, $read_timeout: 3 s}
@@ -29,7 +29,7 @@ examples:
 - $rejects: {risk: [too high]}
 ";
 
-/// Returns the text with the new names, and with the old ones.
+/// Returns two versions of the text: one with the new key names, and one with the old names.
 fn both(text: &str) -> [String; 2] {
     let to_old =
         |text: String, (_, old, new): &(_, _, &str)| text.replace(&format!("${new}:"), &format!("{old}:"));

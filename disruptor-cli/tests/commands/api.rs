@@ -1,4 +1,4 @@
-//! Alerts, history, and the hints that replace those of the server.
+//! Alerts, history, and the CLI's replacements for the server's hints.
 
 use serde_json::Value;
 

@@ -1,8 +1,8 @@
-//! `check`, `top` and `monitor` report what the server's alerts say.
+//! `check`, `top` and `monitor` report the server's alerts.
 
 use crate::common::Server;
 
-/// Asserts that `check` has nothing to report, except for this machine's disk if that is nearly full.
+/// Asserts that `check` reports no alerts. An alert about this machine's disk being nearly full is tolerated.
 #[track_caller]
 pub(crate) fn assert_is_ok(server: &Server, pipeline: &str) {
     let check = server.command(&["check", pipeline]).output().expect("the program");

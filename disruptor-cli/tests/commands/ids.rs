@@ -1,4 +1,4 @@
-//! `--id`, and followers of a pipeline that is replaced.
+//! Publishing with `--id`, and following a pipeline that gets replaced.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -22,7 +22,7 @@ fn an_id_names_one_input_and_never_another() {
     let server = Server::start();
     let publish =
         |id, input: &str| server.feed(&["event", "publish", "orders", "--id", id], input.as_bytes());
-    // The input has an error right after its first request, and is then corrected.
+    // The input has an error right after the events that fill the first request. The input is then corrected.
     assert!(!publish("day", &(numbers(10_000) + "{]\n")).status.success());
     assert!(publish("day", &numbers(20_000)).status.success());
     for other in

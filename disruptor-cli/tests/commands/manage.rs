@@ -22,7 +22,7 @@ stages.check.filter = ".quantity > 5"
 name = "ticks"
 "#;
 
-/// The events of the files below.
+/// The events that the test files below contain.
 const EVENTS: [&str; 2] =
     [r#"{"side":"sell","quantity":5,"price":1.5}"#, r#"{"side":"buy","quantity":7,"price":null}"#];
 
@@ -47,7 +47,7 @@ ticks                          missing  new
     assert_eq!(server.run(&["pipeline", "diff", file]), "");
     assert_eq!(server.data("orders"), [r#"{"quantity":7}"#]);
 
-    // Without its stage, and without `ticks`.
+    // This definition drops the stage of `orders`, and omits the pipeline `ticks`.
     let small = br#"{"name": "orders"}"#;
     let asked = server.feed(&["pipeline", "apply", "-"], small);
     assert!(asked.status.code() == Some(2) && errors(&asked).contains("`orders` loses `check`"), "{asked:?}");
@@ -106,7 +106,7 @@ fn a_token_is_checked_stored_and_used_for_its_server_only() {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut process = command.spawn().expect("the program");
-        // The CLI may exit before it reads.
+        // The CLI may exit before it reads its input.
         let _ = std::io::Write::write_all(&mut process.stdin.take().expect("its input"), input.as_bytes());
         let output = process.wait_with_output().expect("its output");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))

@@ -37,7 +37,7 @@ fn ring_is_listed_while_it_is_used_and_removed_afterwards() {
     assert!(inspected.contains("producer") && inspected.contains("no process yet"), "{inspected}");
     assert!(inspected.contains("1 event dropped"), "{inspected}");
     assert_eq!(run(folder.path(), &["clean"]), "orders: in use\n");
-    // The stage has no process, so the drop doesn't wait for it.
+    // No process runs the stage, so the drop doesn't wait for the stage.
     drop((producer, running));
     assert!(run(folder.path(), &["ls"]).contains("abandoned"));
     assert_eq!(run(folder.path(), &["clean", "--yes"]), "orders: removed\n");
@@ -57,7 +57,7 @@ fn tap_is_listed_with_its_observers_and_removed_once_its_process_has_gone() {
     assert!(inspected.contains("observer[0]") && inspected.contains("alive"), "{inspected}");
     assert_eq!(run(folder.path(), &["clean", "quotes"]), "quotes, a tap: in use\n");
     drop((tap, observer));
-    // A file that isn't a ring doesn't stop the others from being removed.
+    // A file that isn't a ring doesn't prevent the rings from being removed.
     std::fs::write(folder.path().join("disruptor.broken"), "text").expect("written");
     let (code, said, problem) = finish(folder.path(), &["clean"]);
     assert_eq!((code, &*said), (Some(1), "quotes, a tap: removed\n"));

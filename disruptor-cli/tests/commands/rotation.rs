@@ -1,6 +1,7 @@
-//! A model of file inputs: random writes, rotations and kills, compared with what was written.
+//! A model test of file inputs. It randomly writes and rotates logs and kills the server, then compares the
+//! published events with the written lines.
 //!
-//! `SEED=7` tries other operations, and `DISRUPTOR_PROGRAM=PATH` another build of the program.
+//! `SEED=7` selects different random operations. `DISRUPTOR_PROGRAM=PATH` tests another build of the program.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,24 +24,24 @@ const MODES: [&str; 4] = ["create", "copytruncate", "copy", "renamecopy"];
 const FORMATS: [&str; 3] = ["json", "csv", "text"];
 const ROUNDS: usize = 40;
 
-/// A log, its writer and its rotation. Each has a directory and a pipeline.
+/// A log file, with its writer and its rotation settings. Each log has its own directory and pipeline.
 #[derive(Debug)]
 struct Log {
     name: String,
     directory: PathBuf,
     mode: &'static str,
     format: &'static str,
-    /// Further directives of logrotate.
+    /// Additional logrotate directives.
     options: Vec<&'static str>,
     is_pattern: bool,
     /// Without `O_APPEND`, truncation leaves a hole.
     appends: bool,
     writer: Option<File>,
-    /// The lines have the numbers up to this one.
+    /// The highest line number written so far.
     written: u64,
-    /// The rest of a line that is half written.
+    /// The remainder of a partly written line.
     rest: String,
-    /// The newest comes last.
+    /// The rotated files, the newest last.
     archives: Vec<PathBuf>,
     rotations: u64,
     history: Vec<&'static str>,
@@ -88,7 +89,7 @@ impl Log {
         self.writer.as_ref().expect("open").write_all(text.as_bytes()).expect("written");
     }
 
-    /// Every file begins alike: with a header, or with a banner of 2 KB.
+    /// Every file begins with the same bytes, either a header or a 2 KB banner.
     fn begin(&mut self) {
         match self.format {
             "csv" => self.append("n,log\n"),
@@ -122,7 +123,8 @@ impl Log {
         self.append(&text);
     }
 
-    /// Does what logrotate does, with pauses in which the server sees the steps.
+    /// Rotates the log as logrotate does. It pauses between the steps, so that the server sees the
+    /// intermediate states.
     fn rotate(&mut self, rng: &mut Rng) {
         let directory = self.directory.join(if self.has("olddir old") { "old" } else { "" });
         let mut pause = || sleep(Duration::from_millis(if rng.u8(..16) == 0 { 210 } else { 0 }));
@@ -184,7 +186,7 @@ impl Log {
 
     fn run_logrotate(&mut self) {
         let (path, mode, options) = (self.path(), self.mode, self.options.join("\n"));
-        // The date is the same for all rotations, so the format counts them.
+        // All rotations happen on the same date, so the date format includes a counter.
         let date = format!("dateformat -%Y%m%d-{}", self.rotations);
         let config = self.directory.join("logrotate.conf");
         let text = format!("{} {{\nrotate 99\n{mode}\n{options}\n{date}\n}}\n", path.display());
@@ -199,7 +201,7 @@ impl Log {
         }
     }
 
-    /// Waits until every line is published, and checks that none is there twice.
+    /// Waits until every line is published, and checks that there are no duplicates.
     fn verify(&mut self, server: &Running) {
         self.end_line();
         let mut patience = Patience::default();
@@ -270,7 +272,8 @@ fn run_model(uses_logrotate: bool) {
     let config = json!({"allow": {"read": read}, "pipelines": pipelines});
     fs::write(root.join("server.json"), config.to_string()).expect("written");
     let mut server = Some(Running::start(&root));
-    // What is rotated before an input's first scan predates it.
+    // Wait for each input's first scan. Files that are rotated before that scan count as older than the
+    // input.
     logs.iter_mut().for_each(|log| log.verify(server.as_ref().expect("it runs")));
     for _ in 0..ROUNDS {
         for log in &mut logs {
@@ -289,7 +292,7 @@ fn run_model(uses_logrotate: bool) {
                     }
                     "rotate"
                 }
-                // The other operations destroy lines, which must be published by then.
+                // The remaining operations destroy lines, so all lines must be published first.
                 (65, Some(server)) => {
                     log.verify(server);
                     log.truncate();
@@ -318,7 +321,7 @@ fn run_model(uses_logrotate: bool) {
         }
     }
     let server = server.unwrap_or_else(|| Running::start(&root));
-    // The second round shows that nothing came twice after the first.
+    // The second round checks that no duplicates arrived after the first round.
     for _ in 0..2 {
         logs.iter_mut().for_each(|log| log.write(&mut rng));
         logs.iter_mut().for_each(Log::end_line);

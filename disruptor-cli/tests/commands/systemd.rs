@@ -1,4 +1,4 @@
-//! What the server tells systemd.
+//! The server's notifications to systemd.
 #![cfg(target_os = "linux")]
 
 use std::os::linux::net::SocketAddrExt;

@@ -11,7 +11,7 @@ use testkit::{Patience, within};
 
 use crate::common::{Server, errors};
 
-/// Sends bytes, and returns all that comes back.
+/// Sends bytes, and returns the complete response.
 fn exchange(address: &str, bytes: &[u8], closes: bool) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).expect("connected"), String::new());
     stream.write_all(bytes).expect("sent");

@@ -33,7 +33,7 @@ fn exported(variables: &[(&str, &str)]) -> String {
     let client = disruptor_client::Client::new(address.expect("it listens")).expect("an address");
     client.version().expect("it responds");
     notifications.recv(&mut [0; 64]).expect("it handles signals from now on");
-    // A server that stops sends the spans that are left.
+    // The server flushes its remaining spans when it stops.
     assert!(Command::new("kill").arg(server.id().to_string()).status().expect("kill").success());
     assert!(server.wait().expect("it ends").success());
     // Unblocks a collector that has received no request.

@@ -32,7 +32,7 @@ fn start(data: &Path, address: &str) -> Server {
     Server::builder().bind(address).data(data).start().expect("started")
 }
 
-/// A server with a pipeline `orders` that lets orders with a quantity pass.
+/// Starts a server with a pipeline `orders`, whose filter passes orders that have a quantity.
 fn orders(data: &Path) -> (Server, Client) {
     let server = start(data, "127.0.0.1:0");
     let client = Client::new(server.address().to_string()).expect("an address");
@@ -41,7 +41,7 @@ fn orders(data: &Path) -> (Server, Client) {
     (server, client)
 }
 
-/// Accepts connections, and passes each to `serve` with its number.
+/// Accepts connections, and passes each connection and its number to `serve`.
 fn listen(serve: impl Fn(TcpStream, usize) + Send + Sync + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let address = listener.local_addr().expect("an address");
@@ -156,7 +156,7 @@ fn following_goes_on_after_a_restart_without_a_gap() {
             start(&data, &address)
         }
     });
-    // This waits for the server, too.
+    // Publishing also waits until the server is back.
     orders.publish(&order(3)).expect("published");
     assert_eq!(waiting.join().expect("no panic"), [order(2), order(3)]);
     drop(restart.join().expect("no panic"));

@@ -1,5 +1,6 @@
-//! Uses the types that have moved to `disruptor-api`, or have become views, the way a program written for
-//! 63fbeac can. `ci/semver` can't follow a type into another crate, so it skips the types named here.
+//! Checks that code written for commit 63fbeac still compiles. It covers the types that have since moved to
+//! `disruptor-api` or become views. `ci/semver` can't follow a type into another crate, so it skips the types
+//! named here.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -25,7 +26,7 @@ impl<T: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + Unpin + std
 {
 }
 
-/// Requires traits of each type.
+/// Asserts that each type implements these traits.
 macro_rules! implement {
     ([$($bounds:tt)*] $($type:ty),+) => {
         const _: () = {
@@ -35,7 +36,7 @@ macro_rules! implement {
     };
 }
 
-/// Requires fields of these types. With `closed`, there must be no others.
+/// Asserts that a struct has fields of these types. With `closed`, it must have no other fields.
 macro_rules! fields {
     (closed $type:ident { $($field:ident: $of:ty),+ }) => {
         const _: fn(($($of,)+)) -> $type = |($($field,)+)| $type { $($field),+ };
@@ -45,7 +46,7 @@ macro_rules! fields {
     };
 }
 
-/// Requires that these patterns match every value.
+/// Asserts that these patterns are exhaustive.
 macro_rules! variants {
     ($type:ty: $($pattern:pat_param),+) => {
         const _: fn($type) = |it| {
@@ -206,8 +207,8 @@ mod of_client {
     ];
 }
 
-/// Servers of 63fbeac reject unknown keys, and must read the definitions that newer clients and replicas
-/// write.
+/// Servers built from commit 63fbeac reject unknown keys. They must still be able to read the definitions
+/// that newer clients and replicas write.
 #[test]
 fn a_definition_with_every_released_key_is_written_without_newer_keys() {
     use server::{InputDefinition as Input, StageDefinition as Stage, *};

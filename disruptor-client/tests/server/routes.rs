@@ -95,8 +95,8 @@ fn a_typed_definition_reaches_the_server_with_its_secrets_and_inputs() {
     assert_eq!((status.inputs[0].kind.as_str(), status.stages[0].name.as_str()), ("tcp", "check"));
 }
 
-/// Returns a client for a mock server that sends these responses in order, and the request lines that the
-/// mock receives.
+/// Starts a mock server that sends these responses in order. Returns a client for the mock, and the request
+/// lines that the mock receives.
 fn mock(responses: Vec<(String, Value)>) -> (Client, Arc<Mutex<Vec<String>>>) {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);

@@ -18,7 +18,7 @@ use number::Number;
 use row::{Cell, RowError, RowReader};
 use types::Columns;
 
-/// The separators that are detected. The first one wins a tie.
+/// The separators that can be detected. In a tie, the earlier one in this list wins.
 const SEPARATORS: [u8; 4] = *b"\t;,|";
 
 /// The maximum size of a batch, as a multiple of the maximum row size. Each object repeats the column names,
@@ -75,7 +75,8 @@ impl Table {
         Step { consumed, events, error, is_full }
     }
 
-    /// Consumes the row or line break at the start of the input. Returns its length, even if it has an error.
+    /// Consumes the row or line break at the start of the input. Returns the number of bytes consumed, even
+    /// if the row has an error.
     fn take(
         &mut self,
         text: &[u8],
@@ -95,7 +96,8 @@ impl Table {
         if line_break.is_none() && end < End::Flushed && line.len() <= max_bytes {
             return Ok(None);
         }
-        // Excel may name the separator on a line before the header, also in each of several joined files.
+        // Excel may declare the separator on a line before the header. In concatenated files, that line can
+        // appear once per file.
         if let [b's', b'e', b'p', b'=', separator] = line {
             self.options.separator.get_or_insert(*separator);
             return Ok(Some(line.len()));
@@ -104,7 +106,7 @@ impl Table {
             return Ok(Some(line.len()));
         }
         let separator = || {
-            // A row with decimal commas may have more of those than of separators.
+            // A row with decimal commas may contain more commas than separators.
             let line_has = |separator: &u8| line.contains(separator);
             let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
             self.options.separator.or(before.filter(|it| *it != b',')).or_else(|| find_separator(text))
@@ -116,7 +118,8 @@ impl Table {
         let (cells, length) = match reader.read(text, end, max_bytes) {
             Ok(Some(row)) => row,
             Ok(None) => {
-                // The header's separators may follow a line break in quotes.
+                // A quoted column name may contain a line break, so the header's separators may come after
+                // the first line.
                 self.reader.take_if(|_| self.columns.is_none());
                 return Ok(None);
             }
@@ -125,7 +128,7 @@ impl Table {
                 return Err((locate(error), length));
             }
             Err(cause) => {
-                // The quote is the error, so the following lines are treated as separate rows.
+                // Assume that the opening quote is a mistake, and treat the following lines as separate rows.
                 self.is_discarding = line_break.is_none();
                 let error = match cause {
                     RowError::TooLarge => Error::too_large("row", self.at.lines, max_bytes),
@@ -137,7 +140,7 @@ impl Table {
                 ));
             }
         };
-        // In a table with one column, `""` is how a missing value differs from a blank line.
+        // In a table with one column, a missing value is written as `""` to distinguish it from a blank line.
         let is_null = self.columns.is_some() && separator.is_none() && cells[0].is_quoted;
         let result = match &mut self.columns {
             _ if !is_null && cells.iter().all(|cell| cell.text.trim().is_empty()) => Ok(()),
@@ -190,7 +193,8 @@ fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error
         let parse = |mark| Number::parse(cell.text, mark).is_some();
         !cell.is_quoted && !is_year && (parse(DecimalMark::Point) || parse(DecimalMark::Comma))
     };
-    // pandas numbers the columns that have no names. Whoever gives a type to a number means it as a name.
+    // A numeric cell can be a real column name. pandas numbers unnamed columns, and a user who sets a type
+    // for a number means that number as a name.
     let is_meant =
         names[0].is_empty() || cells.iter().filter(is_number).any(|it| options.types.contains_key(it.text));
     if let Some(number) = cells.iter().find(is_number).filter(|_| !is_meant) {

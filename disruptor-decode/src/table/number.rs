@@ -5,7 +5,7 @@ use crate::options::DecimalMark;
 /// An integer with more digits is an identifier, which most JSON parsers would round.
 const MAX_INTEGER_DIGITS: usize = 15;
 
-/// What may group thousands, besides the point or comma that isn't the decimal mark.
+/// The possible thousands separators, in addition to whichever of point and comma isn't the decimal mark.
 const GROUPING: [char; 5] = [' ', '\u{A0}', '\u{202F}', '\'', '’'];
 
 /// The parts of a number. No digit is changed, so nothing is rounded.
@@ -50,7 +50,8 @@ impl<'a> Number<'a> {
         })
     }
 
-    /// Whether it is more likely an identifier, whose spelling matters: `007`, `12E3`, a card number.
+    /// Whether the number is more likely an identifier whose exact spelling matters, such as `007`, `12E3` or
+    /// a card number.
     pub(super) fn is_code(&self) -> bool {
         let is_integer = self.fraction.is_empty();
         self.whole.len() > 1 && self.whole.starts_with('0')

@@ -1,5 +1,5 @@
-//! Splits a row into cells. `csv_core` accepts any quoting, so this checks it: a quote that isn't closed
-//! would swallow the rows after it.
+//! Splits a row into cells. `csv_core` accepts malformed quoting, so this module validates the quotes.
+//! Otherwise an unclosed quote would swallow the following rows.
 
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 
@@ -53,7 +53,8 @@ impl RowReader {
         loop {
             at += text[at..].iter().take_while(is_space).count();
             let (mut raw, mut written) = (&text[at..at], 0);
-            // At the start of its input, the reader would skip a line break.
+            // Handle an empty last cell here, because `csv_core` would skip a line break at the start of its
+            // input.
             if !matches!(text.get(at), None | Some(b'\n' | b'\r')) {
                 self.reader.reset();
                 let (result, read, unquoted) =

@@ -1,4 +1,4 @@
-//! The rule for types: a column's first value decides its type, and a table has one decimal mark.
+//! Type inference. A column's first value decides its type, and a table has only one decimal mark.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind};
 use crate::options::DecimalMark::{Comma, Point};
 use crate::options::{ColumnType, CsvOptions, DecimalMark, Schema, Syntax};
 
-/// How much of a value an error quotes.
+/// The maximum number of characters of a value that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 60;
 
 /// What people, R, Python, databases and Excel write for a missing value.
@@ -77,8 +77,8 @@ impl Columns {
         })
     }
 
-    /// Appends a first row, if it isn't a header but continues the table before this one: it has none of its
-    /// names, and fits its types.
+    /// Appends the first row as data if it continues the previous table rather than being a header. Such a
+    /// row contains none of the previous table's column names, and matches its column types.
     pub(super) fn continued(
         cells: &[Cell<'_>],
         separator: Option<u8>,
@@ -189,7 +189,7 @@ impl Columns {
         Ok(())
     }
 
-    /// Returns the type that a column's first value gives it.
+    /// Infers a column's type from its first value.
     fn infer(&self, column: &Column, cell: Cell<'_>, quotes_all: bool) -> Result<ColumnType, Error> {
         let text = cell.text.trim();
         let needs_quotes = text.as_bytes().contains(&self.separator.unwrap_or(b','));
@@ -253,7 +253,7 @@ impl Column {
     }
 }
 
-/// Returns the decimal mark, if the number is unambiguous about it.
+/// Returns the number's decimal mark, if only one mark is possible.
 fn only_mark(text: &str) -> Option<DecimalMark> {
     match (Number::parse(text, Point), Number::parse(text, Comma)) {
         (Some(_), None) => Some(Point),

@@ -1,4 +1,5 @@
-//! The Gregorian calendar in UTC. Like C's, it takes any year, and fields beyond their range carry over.
+//! The Gregorian calendar in UTC. As in C, any year is accepted, and out-of-range fields carry over into the
+//! next field.
 
 pub(super) const WEEKDAYS: [&str; 7] =
     ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
@@ -59,13 +60,13 @@ pub(super) fn days_to(year: i64, month: i64) -> i64 {
     365 * (year - 1970) + leap_days(last_february) - leap_days(1969) + within
 }
 
-/// Returns the weekday of a day since 1970, which began on a Thursday.
+/// Returns the weekday for a number of days since 1 January 1970, which was a Thursday.
 pub(super) fn weekday(days: i64) -> i64 {
     (days + 4).rem_euclid(7)
 }
 
 impl Time {
-    /// Fails for a year that C can't hold.
+    /// Returns `None` for a year that is out of range in C.
     pub(super) fn at(seconds: i64) -> Option<Self> {
         let (days, second) = (seconds.div_euclid(DAY_SECONDS), seconds.rem_euclid(DAY_SECONDS));
         // 400 years have 146,097 days, so this is off by at most one.

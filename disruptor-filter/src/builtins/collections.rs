@@ -1,4 +1,4 @@
-//! Builtins for arrays and objects, and those for any value.
+//! Builtins for arrays and objects, and builtins that accept any value.
 
 use super::Table;
 use crate::json::{described, to_text};
@@ -212,7 +212,7 @@ fn groups<'a>(items: &[Value<'a>], keys: &[Value<'a>]) -> Vec<Vec<Value<'a>>> {
     groups.map(|group| group.iter().map(|at| items[*at].clone()).collect()).collect()
 }
 
-/// Of equal items, the minimum is the first and the maximum the last.
+/// Among equal items, the minimum is the first item and the maximum is the last.
 fn extreme<'a>(input: &Value<'a>, keys: &Value<'a>, is_max: bool) -> Outcome<'a> {
     let (items, keys) = pair(input, keys).ok_or_else(|| mismatch(input, keys, "be iterated over"))?;
     let better = |best: usize, next: usize| {

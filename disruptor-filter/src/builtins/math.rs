@@ -1,5 +1,5 @@
-//! The functions of C's math library. The platform's versions would differ between machines in the last
-//! digit. The common ones here are correctly rounded, as glibc's nearly always are.
+//! The functions of C's math library. The platform's implementations aren't used, because their last digit
+//! differs between machines. The common functions here are correctly rounded, as glibc's nearly always are.
 
 use super::Table;
 use crate::json::described;

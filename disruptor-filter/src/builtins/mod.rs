@@ -1,6 +1,7 @@
-//! The builtin functions: tables of Rust functions, and `prelude.jq` for those that are shorter in jq.
+//! The builtin functions. They come from tables of Rust functions, or from `prelude.jq` if they are shorter
+//! to write in jq.
 //!
-//! Error messages are jq's, because `catch` makes them part of a filter's result.
+//! Error messages match jq's, because `catch` makes them part of a filter's result.
 
 mod calendar;
 mod collections;

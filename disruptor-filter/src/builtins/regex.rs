@@ -1,4 +1,4 @@
-//! Regular expressions, by Oniguruma with jq's syntax and flags.
+//! Regular expressions with jq's syntax and flags, implemented by Oniguruma.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -102,7 +102,7 @@ struct Match {
     groups: Vec<Option<Range<usize>>>,
 }
 
-/// The matches of a pattern in a string. Ranges are in bytes, between characters.
+/// The matches of a pattern in a string. Ranges are byte offsets on character boundaries.
 struct Search<'v, 'a> {
     text: &'v Str<'a>,
     compiled: Rc<Compiled>,
@@ -129,7 +129,7 @@ impl<'v, 'a> Search<'v, 'a> {
             let letter = text[whole.end..].chars().next().map_or(1, char::len_utf8);
             from =
                 if whole.is_empty() || whole.end <= from { whole.end.max(from) + letter } else { whole.end };
-            // jq shows no text for the groups of an empty match, though a lookahead may have found some.
+            // jq returns no text for the groups of an empty match, even if a lookahead has captured some.
             let group =
                 |group| range(group).map(|range| if whole.is_empty() { whole.clone() } else { range });
             let groups = (1..compiled.names.len()).map(group).collect();
@@ -152,7 +152,8 @@ impl<'v, 'a> Search<'v, 'a> {
     /// What `match` yields. Offsets and lengths count characters.
     fn descriptions(&self) -> Value<'a> {
         let count = |range: Range<usize>| self.text[range].chars().count();
-        // Counting from the previous offset keeps many matches in a long string linear.
+        // Count characters from the previous offset, so that the time stays linear for a long string with
+        // many matches.
         let (mut byte, mut letters) = (0, 0);
         let mut offset = |at: usize| {
             letters = if at < byte { letters - count(at..byte) } else { letters + count(byte..at) };
@@ -209,7 +210,8 @@ impl<'v, 'a> Search<'v, 'a> {
     }
 }
 
-/// Returns the results of `sub`. Each match has a list of replacements, and result `n` takes the `n`th.
+/// Returns the results of `sub`. Each match has a list of replacements, and result `n` uses the `n`th
+/// replacement of each match.
 fn splice<'a>(input: Value<'a>, gaps: &Value<'a>, replacements: &Value<'a>) -> Outcome<'a> {
     let gaps = gaps.as_array().unwrap_or_default();
     let mut results = Vec::new();

@@ -96,7 +96,7 @@ fn from_json<'a>(input: &Value<'a>) -> Outcome<'a> {
         Str::Borrowed(text) => json::read(text),
         Str::Owned(text) => json::read(text).map(|value| value.detached()),
     };
-    // Events may have half of a surrogate pair, but here that is an error, as in jq.
+    // An unpaired surrogate is accepted in events, but here it is an error, as in jq.
     let may_have_half = text.contains("\\ud") || text.contains("\\uD");
     let value = value.filter(|_| !may_have_half || json::diagnose(text).is_none());
     value.ok_or_else(|| format!("{} (while parsing '{}')", json::diagnose(text).unwrap_or_default(), &**text))

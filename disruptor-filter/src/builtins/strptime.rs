@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::calendar::{MONTHS, Time, WEEKDAYS, days_to, expansion, weekday};
 
-/// What jq shows for a weekday and a day of the year that the text doesn't determine.
+/// The values that jq returns for the weekday and the day of the year if the text doesn't determine them.
 const UNKNOWN_WEEKDAY: i64 = 8;
 const UNKNOWN_YEARDAY: i64 = 367;
 
@@ -108,7 +108,7 @@ impl Reader<'_> {
         digits
     }
 
-    /// Takes digits for as long as another one could still be in range.
+    /// Reads digits for as long as adding another digit could keep the number in range.
     fn number(&mut self, range: RangeInclusive<i64>) -> Option<i64> {
         self.skip_spaces();
         let (mut number, mut length) = (0, 0);
@@ -135,7 +135,7 @@ impl Reader<'_> {
         Some(index)
     }
 
-    /// Derives the fields that follow from the others.
+    /// Fills in the fields that can be derived from the parsed fields.
     fn complete(&self) -> Time {
         let mut time = self.time;
         if self.has_twelve_hours && self.is_afternoon {

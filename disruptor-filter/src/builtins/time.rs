@@ -79,7 +79,7 @@ fn parse<'t>(text: &'t str, pattern: &str) -> Result<(Time, &'t str), String> {
     parsed.ok_or_else(|| format!("date \"{text}\" does not match format \"{pattern}\""))
 }
 
-/// An extension: jq's `fromdate` fails on a fraction of a second and on an offset, which most events have.
+/// An extension to jq. Its `fromdate` rejects fractional seconds and UTC offsets, but most events have them.
 fn rfc_3339(text: &str) -> Option<f64> {
     let text = text.to_ascii_uppercase();
     let (time, rest) = ["%FT%T%.f%z", "%F %T%.f%z"].iter().find_map(|it| strptime::parse(&text, it))?;

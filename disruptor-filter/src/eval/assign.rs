@@ -24,7 +24,7 @@ impl<'a> Machine<'_, 'a> {
         })
     }
 
-    /// Finds the paths first, so that nothing shares `root` while it changes.
+    /// Collects the paths first, so that `root` isn't shared while it is being changed.
     fn change(
         &self,
         id: Id,
@@ -55,7 +55,8 @@ impl<'a> Machine<'_, 'a> {
         })
     }
 
-    /// The first result of `update` replaces each value. Those without a result are deleted at the end.
+    /// Replaces each value with the first result of `update`. Values for which `update` has no result are
+    /// deleted at the end.
     pub(super) fn update(
         &self,
         path: Id,

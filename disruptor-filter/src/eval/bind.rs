@@ -34,11 +34,12 @@ pub(super) fn lookup<'s, 'a>(scope: Scope<'s, 'a>, depth: usize) -> &'s Slot<'s,
     &(0..depth).fold(scope, |scope, _| scope?.outer).expect("the compiler has found the binding").slot
 }
 
-/// Runs in the scope that a pattern has made.
+/// A callback that runs in the scope that a pattern has created.
 type Body<'b, 'a, T> = &'b mut dyn FnMut(Scope<'_, 'a>, T) -> Flow<'a>;
 
 impl<'a> Machine<'_, 'a> {
-    /// Matches a value against patterns. After an error, also one in the body, the next pattern is tried.
+    /// Matches a value against patterns. After an error, including an error in the body, the next pattern is
+    /// tried.
     pub(super) fn bind<T: Trail<'a>>(
         &self,
         patterns: &[Pattern],
@@ -92,7 +93,8 @@ impl<'a> Machine<'_, 'a> {
         flow
     }
 
-    /// One round of `reduce` or `foreach`. The last result is the next state, and without one that is null.
+    /// Runs one iteration of `reduce` or `foreach`. The last result becomes the next state. If there is no
+    /// result, the next state is null.
     pub(super) fn fold<T: Trail<'a>>(
         &self,
         update: Id,

@@ -13,8 +13,8 @@ use crate::value::Value;
 enum Task<'a, T> {
     Visit(Value<'a>, T),
     Yield(Value<'a>, T),
-    /// An error is raised only after the preceding results have been yielded: the receiver may stop before
-    /// it.
+    /// An error is raised only after the preceding results have been yielded, because the receiver may stop
+    /// before it reaches the error.
     Fail(Stop<'a>),
 }
 
@@ -115,8 +115,8 @@ impl<'a> Machine<'_, 'a> {
         Ok(())
     }
 
-    /// `recurse(next)`, `while(condition; next)` and `until(condition; next)`: a walk, depth first, over the
-    /// results of `next`.
+    /// Implements `recurse(next)`, `while(condition; next)` and `until(condition; next)` as a depth-first
+    /// walk over the results of `next`.
     fn unfold<T: Trail<'a>>(
         &self,
         control: Control,

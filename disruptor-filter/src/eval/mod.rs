@@ -1,8 +1,8 @@
 //! The evaluator. A node hands each of its results to a callback, so results are lazy, and bindings live on
 //! the stack.
 //!
-//! The input is moved wherever only one result can follow. That keeps containers unshared, so that
-//! `reduce .[] as $x ({}; .[$x.id] = $x)` changes its object in place.
+//! The input is moved rather than cloned wherever only one result is possible. Containers therefore stay
+//! unshared, so that `reduce .[] as $x ({}; .[$x.id] = $x)` changes its object in place.
 
 mod assign;
 mod bind;
@@ -22,7 +22,7 @@ use crate::value::{Map, Value};
 /// Why a node yields no more results.
 #[derive(Debug)]
 pub(crate) enum Stop<'a> {
-    /// What `try` catches. As in jq, `break` is one of these.
+    /// An error that `try` can catch. As in jq, `break` is such an error.
     Error(Value<'a>),
     /// The receiver wants no more results.
     Enough,
@@ -236,7 +236,7 @@ impl<'a> Machine<'_, 'a> {
 
     /// Returns a node's only result without tracking a trail, and consumes the input.
     fn value(&self, id: Id, scope: Scope<'_, 'a>, input: Value<'a>) -> Flow<'a, Value<'a>> {
-        // Null has nothing to change in place. It is the input on the fast path.
+        // Null can't be changed in place, so borrowing it is enough. On the fast path, the input is null.
         if input.is_null() {
             return self.value_of(id, scope, &input);
         }
@@ -275,7 +275,8 @@ impl<'a> Machine<'_, 'a> {
         })
     }
 
-    /// As [`eval`](Self::eval), but a node with one result is off the stack before `next` runs.
+    /// Like [`eval`](Self::eval), but if the node has a single result, its stack frame is popped before
+    /// `next` runs.
     #[inline]
     fn then<T: Trail<'a>>(
         &self,
@@ -293,7 +294,7 @@ impl<'a> Machine<'_, 'a> {
         next(value, trail)
     }
 
-    /// Evaluates an operand, which leaves no trail, and calls `next` with each result and the input.
+    /// Evaluates an operand without tracking a trail, and calls `next` with each result and the input.
     #[inline]
     fn with<T: Clone>(
         &self,
@@ -375,7 +376,8 @@ impl<'a> Machine<'_, 'a> {
         })
     }
 
-    /// Binds the arguments of a call, which run in the caller's scope, on top of `scope`.
+    /// Binds the arguments of a call on top of `scope`. The arguments themselves are evaluated in the
+    /// caller's scope.
     fn call(
         &self,
         arguments: &[Id],

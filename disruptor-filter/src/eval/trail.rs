@@ -5,13 +5,14 @@ use crate::value::Value;
 
 /// Accompanies each value through the evaluator. `()` tracks nothing, and costs nothing.
 pub(super) trait Trail<'a>: Clone {
-    /// Fails if `value` was computed, and so has no path that `key`, or without one `.[]`, could extend.
+    /// Fails if `value` was computed, because a computed value has no path to extend. The extension is `key`,
+    /// or `.[]` if there is no key.
     fn check(&self, value: &Value<'a>, key: Option<&Value<'a>>) -> Result<(), String>;
 
-    /// Goes from `parent` to `child`.
+    /// Extends the trail from `parent` to `child`.
     fn follow(self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self;
 
-    /// Drops the path, so that later steps have none, even for the same value.
+    /// Drops the path, so that later steps have no path even if they yield the same value.
     fn lose(self) -> Self;
 }
 
@@ -31,7 +32,7 @@ impl<'a> Trail<'a> for () {
 #[derive(Clone)]
 pub(super) struct Tracked<'a> {
     path: Vec<Value<'a>>,
-    /// The input's value at `path`. As in jq, a value has that path only if it is identical to this one.
+    /// The input's value at `path`. As in jq, a value has that path only if it is identical to `found`.
     found: Value<'a>,
 }
 

@@ -1,4 +1,4 @@
-//! Says what is wrong with a JSON text, in the words that `try fromjson catch .` gives in jq.
+//! Describes what is wrong with a JSON text, using the same messages as `try fromjson catch .` in jq.
 
 use super::read::{code_unit, is_delimiter, read, unescape};
 use crate::limits::MAX_JSON_DEPTH;
@@ -35,7 +35,8 @@ enum Open {
 #[derive(Default)]
 struct Checker {
     open: Vec<Open>,
-    /// Whether the value that waits for a comma, colon or bracket is a string.
+    /// Set while a parsed value still needs its comma, colon or bracket. It is true if that value is a
+    /// string.
     pending: Option<bool>,
     /// Complete values at the top level.
     values: usize,

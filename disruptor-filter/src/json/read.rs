@@ -1,4 +1,5 @@
-//! Reads JSON: everything, or a few fields. Both use the same tokens, and so accept the same texts.
+//! Parses either a complete JSON value, or only a few fields. Both modes share a tokenizer, and so accept the
+//! same texts.
 
 use std::borrow::Cow;
 
@@ -13,7 +14,7 @@ pub(crate) fn read(text: &str) -> Option<Value<'_>> {
     reader.peek().is_none().then_some(value)
 }
 
-/// Reads the members of an object that `keys` names into `found`, and only checks the others.
+/// Reads the object members listed in `keys` into `found`. All other members are only validated.
 pub(crate) fn read_fields<'a>(text: &'a str, keys: &[String], found: &mut [Value<'a>]) -> Option<()> {
     let mut reader = Reader::new(text);
     reader.eat(b'{')?;
@@ -33,7 +34,7 @@ pub(super) fn is_delimiter(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b'"' | b'[' | b',' | b']' | b'{' | b':' | b'}')
 }
 
-/// `levels` is how much deeper the text may nest.
+/// `levels` is the remaining nesting depth that the text may use.
 struct Reader<'a> {
     text: &'a str,
     at: usize,
@@ -145,7 +146,8 @@ impl<'a> Reader<'a> {
         let capacity = if self.peek()? == b'}' { 0 } else { 7 };
         let mut members = Map::with_capacity_and_hasher(capacity, Default::default());
         self.list(b'}', |reader| {
-            // Of several equal keys, the first gives the position and the last the value.
+            // If a key is repeated, the member keeps the position of the first occurrence and the value of
+            // the last.
             members.insert(reader.key()?.into(), reader.value(levels)?);
             Some(())
         })?;
@@ -190,7 +192,8 @@ impl<'a> Reader<'a> {
     #[inline(always)]
     fn plain(&mut self) -> &'a str {
         const ONES: u64 = u64::MAX / 255;
-        // Sets the high bit of the first byte that is less than `limit`, and of none before it.
+        // Sets the high bit of the first byte that is less than `limit`. The high bits of all earlier bytes
+        // stay clear.
         let below = |word: u64, limit: u64| word.wrapping_sub(ONES * limit) & !word & (ONES << 7);
         let (bytes, start) = (self.text.as_bytes(), self.at);
         let mut rest = &bytes[start..];
@@ -210,8 +213,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the character and the length of the escape at the start of `text`. Half of a surrogate pair, which
-/// remains when a producer cuts a string in an emoji, becomes U+FFFD.
+/// Returns the character and the length of the escape at the start of `text`. An unpaired surrogate becomes
+/// U+FFFD. It can occur when a producer truncates a string in the middle of an emoji.
 pub(crate) fn unescape(text: &str) -> Option<(char, usize)> {
     let letter = match *text.as_bytes().get(1)? {
         byte @ (b'"' | b'\\' | b'/') => byte.into(),

@@ -72,7 +72,7 @@ pub(crate) fn to_text<'a>(value: &Value<'a>) -> Str<'a> {
     value.as_str().cloned().unwrap_or_else(|| to_json(value).into())
 }
 
-/// Returns the JSON of a value, without its middle if it is long.
+/// Returns a value as JSON. If the JSON is long, its middle is omitted.
 pub(crate) fn abbreviated(value: &Value<'_>) -> String {
     let json = to_json(value);
     if json.len() <= MAX_SHOWN_BYTES {

@@ -1,4 +1,4 @@
-//! The fast path against the full evaluator, and the limits, which are lower in these tests.
+//! Compares the fast path with the full evaluator, and tests the limits. The limits are lower in test builds.
 
 use proptest::prelude::*;
 
@@ -38,7 +38,7 @@ fn filters_that_need_only_some_fields_take_the_fast_path() {
     }
 }
 
-/// Values, among them some that are nearly JSON.
+/// A pattern that generates JSON values, and some strings that are almost valid JSON.
 const VALUE: &str = concat!(
     r"null|true|false|-?[0-9]{1,2}(\.[0-9]{1,2})?(e-?[0-9])?|9{20}|nan|tru|",
     r#"\[1,?\]|\[\[\],"x"\]|\{("[ab]":[0-9],?){0,2}\}|"#,
@@ -161,7 +161,7 @@ fn values_of_any_depth_leave_room_on_the_stack() {
     assert_eq!(run(filter).as_deref(), Ok("1"));
 }
 
-/// With a copy in each round, these would run for minutes.
+/// If the accumulator were copied in each iteration, these filters would run for minutes.
 #[test]
 fn accumulators_change_in_place() {
     for (start, update) in [("{}", ".[\"\\($n)\"] = $n"), ("[]", ". + [$n]"), ("{}", ".all += [$n]")] {

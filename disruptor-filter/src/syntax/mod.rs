@@ -1,5 +1,5 @@
-//! Compiles the text of a filter to a [`Tree`], in one pass. This file has the operators; `terms` has what
-//! they join, and `names` everything that defines or uses a name.
+//! Compiles the text of a filter to a [`Tree`], in one pass. This file parses operators, `terms` parses their
+//! operands, and `names` parses everything that defines or uses a name.
 
 mod names;
 mod scanner;
@@ -43,7 +43,7 @@ struct Parser<'t> {
     tree: Tree,
     /// What is in scope, innermost last.
     names: Vec<Name<'t>>,
-    /// The definitions of the prelude that are compiled: name, number of arguments, function.
+    /// The prelude definitions compiled so far, as name, number of arguments and function.
     builtins: Vec<(&'t str, usize, usize)>,
     /// Errors after which the rest can still be checked.
     errors: Vec<CompileError>,
@@ -58,7 +58,7 @@ enum Infix {
     Binary(Operator),
 }
 
-/// Returns an operator with its precedence. Those below 3 group to the right.
+/// Returns an operator with its precedence. Operators with a precedence below 3 are right-associative.
 fn infix(token: &str) -> Option<(u8, Infix)> {
     let assign = |operator| (2, Infix::Assign(Some(operator)));
     Some(match token {

@@ -10,7 +10,7 @@ use crate::tree::{Constant, Control, Id, METADATA, Node, Pattern, Step};
 
 const IMPURE_HELP: &str = "a filter sees only the event, so that it always gives the same result";
 
-/// Something in scope. All but functions have a binding when the filter runs.
+/// A name that is in scope. Every kind except a function has a binding when the filter runs.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Name<'t> {
     Variable(&'t str),
@@ -19,7 +19,7 @@ pub(super) enum Name<'t> {
     Function { name: &'t str, arity: usize, function: usize },
 }
 
-/// A pattern while it is read.
+/// A pattern that is still being parsed.
 #[derive(Default)]
 struct Draft<'t> {
     steps: Vec<Step>,
@@ -28,7 +28,7 @@ struct Draft<'t> {
 }
 
 impl<'t> Parser<'t> {
-    /// Returns the innermost name that passes a test, and the number of bindings made since.
+    /// Returns the innermost name that satisfies `is_wanted`, and the number of bindings created after it.
     fn find(&self, is_wanted: impl Fn(&Name<'t>) -> bool) -> Option<(Name<'t>, usize)> {
         let at = self.names.iter().rposition(is_wanted)?;
         let bindings = self.names[at + 1..].iter().filter(|name| !matches!(name, Name::Function { .. }));
@@ -96,7 +96,7 @@ impl<'t> Parser<'t> {
         Ok(self.add(Node::Fold { source, patterns, start, update, extract }))
     }
 
-    /// Reads patterns with `?//` between them. The body sees the variables of all.
+    /// Parses patterns separated by `?//`. The variables of all these patterns are in scope in the body.
     fn patterns(&mut self) -> Parsed<(Vec<Pattern>, Vec<Name<'t>>)> {
         let mut drafts = Vec::new();
         loop {
@@ -114,8 +114,8 @@ impl<'t> Parser<'t> {
         let has_alternatives = drafts.len() > 1;
         let finish = |Draft { steps, variables }| {
             let part = |name: &&str| {
-                // If two parts bind the same name, jq keeps the first that it evaluates, but with `?//` the
-                // last.
+                // If two parts bind the same name, jq keeps the binding that it evaluates first. With `?//`,
+                // it keeps the last binding instead.
                 let is_named = |part: &usize| variables.contains(&(*name, *part));
                 let mut parts = [0].into_iter().chain(steps.iter().map(|step| step.to));
                 if has_alternatives { parts.rfind(is_named) } else { parts.find(is_named) }
@@ -159,7 +159,7 @@ impl<'t> Parser<'t> {
                 deeper(|| self.pattern(draft))?;
             }
             if close == "]" {
-                // jq takes the last element first, which shows in its error messages.
+                // jq evaluates the last element first. That order is visible in its error messages.
                 draft.steps[whole..].rotate_left(known - whole);
             }
             if !self.text.eat(",") {
@@ -188,7 +188,7 @@ impl<'t> Parser<'t> {
         Ok(self.add(Node::Pipe(token, raise)))
     }
 
-    /// Parses what follows `def`: a function, and the filter that sees it.
+    /// Parses what follows `def`: a function, and the filter in which the function is in scope.
     pub(super) fn definition(&mut self) -> Parsed<Id> {
         let function = self.function()?;
         self.scoped(&[function], Self::pipe)
@@ -220,7 +220,7 @@ impl<'t> Parser<'t> {
         Ok(itself)
     }
 
-    /// Reads `(a; b)`, if it is there.
+    /// Parses an optional argument list such as `(a; b)`.
     fn list<T>(&mut self, item: impl Fn(&mut Self) -> Parsed<T>) -> Parsed<Vec<T>> {
         let mut items = Vec::new();
         if self.text.eat("(") {
@@ -269,7 +269,8 @@ impl<'t> Parser<'t> {
         self.add(node)
     }
 
-    /// Compiles a definition of the prelude at its first use, in a scope without the filter's own names.
+    /// Compiles a prelude definition when it is first used. The filter's own names aren't in scope for that
+    /// definition.
     fn prelude_function(&mut self, name: &'t str, arity: usize, source: &'static str) -> usize {
         if let Some(known) = self.builtins.iter().find(|known| (known.0, known.1) == (name, arity)) {
             return known.2;

@@ -25,11 +25,11 @@ impl std::error::Error for CompileError {}
 
 pub(super) type Parsed<T> = Result<T, CompileError>;
 
-/// Longer ones first, so that the first match is the token.
+/// Longer symbols come first, so that the first match is the longest token.
 const SYMBOLS: [&str; 14] =
     ["//=", "//", "|=", "+=", "-=", "*=", "/=", "%=", "==", "!=", "<=", ">=", "..", "::"];
 
-/// A position in the text. Between tokens it is always after spaces and comments.
+/// A position in the text. After each token, the scanner skips spaces and comments.
 pub(super) struct Scanner<'t> {
     text: &'t str,
     pub(super) at: usize,
@@ -69,7 +69,8 @@ impl<'t> Scanner<'t> {
         }
     }
 
-    /// Returns the next token, which is empty at the end. Of a string, that is only the opening quote.
+    /// Returns the next token, which is empty at the end of the text. For a string literal, the token is only
+    /// the opening quote.
     pub(super) fn peek(&self) -> &'t str {
         let rest = self.rest();
         let span = |from: usize, is_part: fn(&u8) -> bool| {
@@ -122,7 +123,7 @@ impl<'t> Scanner<'t> {
         }
     }
 
-    /// Reads a token that passes a test.
+    /// Reads a token, and fails unless it satisfies `is_right`.
     pub(super) fn require(&mut self, what: &str, is_right: fn(&str) -> bool) -> Parsed<&'t str> {
         if is_right(self.peek()) { Ok(self.next()) } else { Err(self.expected(what)) }
     }

@@ -8,7 +8,7 @@ use crate::operators::{Operator, negate};
 use crate::tree::{Constant, Id, Node};
 use crate::value::{Str, Value};
 
-/// Words that continue something, and so can't begin a term.
+/// Keywords that continue an expression, and so can't begin a term.
 const KEYWORDS: [&str; 8] = ["and", "as", "catch", "elif", "else", "end", "or", "then"];
 
 fn number(value: Option<Value<'_>>) -> Option<Constant> {

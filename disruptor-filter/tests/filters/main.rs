@@ -150,7 +150,7 @@ fn data_that_is_not_json_or_too_deep_is_an_error_on_both_paths() {
     }
 }
 
-/// A piece of a filter.
+/// A pattern that generates a fragment of a filter.
 const WORD: &str =
     r#"\.[ab]?|[0-9]|[|,:;()\[\]{}?"\\#ü -]|def f: |\$x| as | if | then | end | and |\\\(|==|//|@json"#;
 

@@ -115,7 +115,7 @@ impl Demo {
         let program =
             if is_path { std::path::absolute(&self.nats_server)? } else { self.nats_server.clone() };
         for (index, (node, [http, gossip, client, route])) in NODES.into_iter().zip(ports).enumerate() {
-            // Each server prefers its own nats-server.
+            // Each server lists its own nats-server first.
             let all = |scheme: &str, kind: usize| -> Vec<String> {
                 let from_here = ports.iter().cycle().skip(index).take(ports.len());
                 from_here.map(|ports| format!("{scheme}127.0.0.1:{}", ports[kind])).collect()
@@ -159,7 +159,7 @@ fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
         (Instant::now() + START_TIMEOUT, Definition::new("orders").consistency("quorum"));
     for index in NODES.len()..processes.len() {
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
-        // An earlier run may have given it another definition.
+        // An earlier run may have created the pipeline with a different definition.
         while let Some(error) = client.create(&orders).err().filter(|error| error.status() != Some(409)) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
@@ -174,8 +174,8 @@ fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A process group that exits with this program. Its leader is a shell that waits for a pipe to close,
-/// because no handler of this program could act on SIGKILL.
+/// A process group that exits when this program exits. A signal handler can't catch SIGKILL, so the group's
+/// leader is a shell that waits for a pipe from this program to close.
 struct Group(Child);
 
 impl Group {
@@ -188,7 +188,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // This closes the pipe first.
+        // `wait` first closes the pipe to the shell.
         let _ = self.0.wait();
     }
 }

@@ -92,7 +92,8 @@ impl Cluster {
             Self::Replicate { pipeline, consistency } => {
                 let it = client()?.pipeline(&pipeline);
                 it.change(&it.definition()?.consistency(&consistency)).map_err(|error| match &error {
-                    // The server masks secrets, so its definition can't be sent back as it is.
+                    // The server masks secrets in the definition that it returns, so that definition can't be
+                    // sent back unchanged.
                     Error::Refused(refusal)
                         if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
                     {

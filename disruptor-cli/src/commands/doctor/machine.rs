@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit};
 use super::Finding;
 use crate::output::duration;
 
-/// The server's default connection limit, plus some files.
+/// The server's default connection limit, plus some descriptors for files.
 const MIN_OPEN_FILES: u64 = 10_500;
 
 /// Checks the machine. `root` is `/` except in tests.

@@ -38,7 +38,7 @@ impl Generate {
         let count = self.count.unwrap_or(u64::MAX);
         let (begun, mut sent, mut last) = (Instant::now(), 0, Value::Null);
         while sent < count {
-            // The first event is due at once.
+            // The first event is due immediately.
             let due = (begun.elapsed().as_secs_f64() * f64::from(self.rate)) as u64 + 1;
             let end = due.min(count).min(sent + MAX_REQUEST_EVENTS);
             if end == sent {

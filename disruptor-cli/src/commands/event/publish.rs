@@ -154,7 +154,8 @@ impl Publish {
                 }
                 message.publish_bytes(media, data.as_bytes())
             };
-            // A wrong address ends this at once. Later events wait for the server.
+            // The first event isn't retried, so that a wrong URL fails immediately. Later events are retried
+            // while the server is down.
             let first = (number == 0).then(|| publish(&fail_fast));
             let first = first.filter(|result| !matches!(result, Err(error) if error.status() == Some(429)));
             let one = first.unwrap_or_else(|| publish(&retrying)).map_err(|error| {

@@ -126,7 +126,7 @@ impl Read {
             return Ok(writeln!(out, "{}", event.data.get())?);
         }
         let cell = |text: &Option<Cow<'_, str>>| plain(text.as_deref().unwrap_or("-"));
-        // Milliseconds are enough for people.
+        // Millisecond precision is enough for human readers.
         let time = event.time.get(..23).unwrap_or(&event.time);
         let (key, kind, data) = (cell(&event.key), cell(&event.kind), plain(event.data.get()));
         Ok(writeln!(out, "{sequence:>10}  {time}Z  {key:10}  {kind:10}  {data}")?)

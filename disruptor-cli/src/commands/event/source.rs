@@ -11,7 +11,7 @@ use disruptor_decode::{ColumnType, CsvOptions, Decoder, ErrorKind, Events, Forma
 
 use crate::failure::Failure;
 
-/// [`Source::take`] adds no more events once it has reached this size.
+/// [`Source::take`] adds no more events to a request once the request has reached this size.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -132,8 +132,8 @@ impl Source {
     }
 }
 
-/// Sends lines as they arrive. CSV and JSON arrays are buffered until their end, so that nothing is published
-/// if they have an error.
+/// Sends line-based events as they arrive. CSV and JSON arrays are buffered until the end of the input, so
+/// that nothing is published if they contain an error.
 fn decode(
     input: impl Read + Send,
     mut decoder: Decoder,

@@ -84,7 +84,7 @@ struct StageNames {
     stages: BTreeMap<String, IgnoredAny>,
 }
 
-/// Returns every setting of a definition: `stages.check.filter` with its value.
+/// Flattens a definition into its settings, with keys such as `stages.check.filter`.
 fn settings(definition: &Value) -> BTreeMap<String, Value> {
     fn add(value: &Value, name: &str, all: &mut BTreeMap<String, Value>) {
         match value {
@@ -176,8 +176,8 @@ impl Apply {
                         confirm(&question, self.yes)?;
                     }
                     let is_same = differences(&server, definition).is_empty();
-                    // Update even if nothing seems to differ: secrets may have changed, and only the server
-                    // knows them.
+                    // Update even if nothing seems to differ. Secrets may have changed, and they can't be
+                    // compared because the server masks them.
                     client.pipeline(name).change(&request).map_err(failed)?;
                     if is_same { "unchanged" } else { "changed" }
                 }

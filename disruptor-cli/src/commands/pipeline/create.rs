@@ -55,8 +55,8 @@ impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, Failure> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
-            // The text is sent as it is, so that errors have exact columns. A server that predates the new
-            // name of a key gets the definition again, serialized with the old names.
+            // The text is sent unchanged, so that errors have exact columns. An older server may not know the
+            // new name of a key. The definition is then sent again, serialized with the old names.
             let created =
                 client.create_from(&text).or_else(|error| match document.get::<api::Definition>() {
                     Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),

@@ -23,7 +23,7 @@ const STAGES: &[&str] =
 
 const COUNTS: &[&str] = &["name", "passed", "filtered", "rejected", "dead", "expired", "uncounted"];
 
-/// A row with what became of the events before a stage's position.
+/// A row that counts the outcomes of the events before a stage's position.
 #[derive(Serialize)]
 struct Counts<'a> {
     name: &'a str,

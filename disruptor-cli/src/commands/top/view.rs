@@ -162,7 +162,7 @@ impl View {
             .row_highlight_style(Modifier::REVERSED)
     }
 
-    /// Explains the selected line, or the one with the worst alert.
+    /// Explains the selected line, or else the line with the most severe alert.
     fn note(&self) -> Paragraph<'_> {
         if let Some(error) = &self.error {
             return Paragraph::new(format!("! {error}; trying again")).style(Color::Yellow);
