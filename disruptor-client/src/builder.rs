@@ -29,7 +29,7 @@ impl Client {
     /// Creates a client for the server at this URL, such as `http://127.0.0.1:8080`.
     ///
     /// # Errors
-    /// As [`Builder::build`].
+    /// Fails like [`Builder::build`].
     pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
         Self::builder(url).build()
     }

@@ -49,9 +49,9 @@ pub enum Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionFault {
-    /// Its certificate isn't trusted.
+    /// The server's certificate isn't trusted.
     Certificate,
-    /// It doesn't speak plain HTTP, for example because it expects TLS.
+    /// The server doesn't speak plain HTTP, for example because it expects TLS.
     Protocol,
     /// The connection was refused, broke, or timed out.
     Network,

@@ -1,4 +1,4 @@
-//! Dead letters: events that consumers gave up on. They are in a stream of their own.
+//! Dead letters: events that consumers gave up on. They are stored in a separate stream.
 //!
 //! The payload of a dead letter is the sequence (8 bytes), the consumer's name and the reason (each with a
 //! length of 2 bytes), and the event as it was stored.
@@ -16,7 +16,7 @@ use crate::{
     ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
 };
 
-/// Where the dead letters are, in the directory of their stream.
+/// The subdirectory of a stream that holds its dead letters.
 const DIRECTORY: &str = "dead";
 
 /// The maximum size of a dead letter, not counting its event.
@@ -34,13 +34,13 @@ pub struct DeadLetters {
 /// An event that a consumer gave up on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadLetter<'a> {
-    /// Its sequence among the dead letters.
+    /// The dead letter's sequence in the dead-letter stream.
     pub number: Sequence,
     /// The name of the consumer.
     pub consumer: &'a str,
     /// Why the consumer gave up.
     pub reason: &'a str,
-    /// When it gave up.
+    /// When the consumer gave up.
     pub time: SystemTime,
     /// The event, with its sequence in the original stream.
     pub event: Event<'a>,
@@ -52,7 +52,7 @@ impl DeadLetter<'_> {
     /// once.
     ///
     /// # Errors
-    /// As [`Publisher::publish`].
+    /// Fails like [`Publisher::publish`].
     pub fn send_again(&self, message: Message<'_>, to: &mut Publisher) -> Result<Receipt, PublishError> {
         // The id doesn't use the dead letter's number, which differs between replicas.
         let id = format!("dead/{}/event-{}", self.consumer, self.event.sequence);
@@ -64,7 +64,7 @@ impl Stream {
     /// Returns the events that consumers have given up on.
     ///
     /// # Errors
-    /// As [`Stream::open`]. Dead letters have a stream of their own, in the directory `dead`.
+    /// Fails like [`Stream::open`]. Dead letters have a stream of their own, in the directory `dead`.
     pub fn dead_letters(&self) -> Result<DeadLetters, Error> {
         DeadLetters::of(self.core())
     }
@@ -77,7 +77,7 @@ impl Consumer {
     /// Returns an [`Error`] if the event can't be stored there.
     ///
     /// # Panics
-    /// As [`reject`](Self::reject).
+    /// Fails like [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;

@@ -222,7 +222,7 @@ pub enum ConsumeError {
     Gone {
         /// The sequence that the consumer wanted.
         wanted: Sequence,
-        /// The first sequence that the stream still has.
+        /// The oldest sequence that the stream retains.
         first: Sequence,
     },
     /// The event has an envelope that can't be read.

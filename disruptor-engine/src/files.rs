@@ -103,7 +103,7 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 /// Like [`replace`], but sets these permissions, such as `0o600` for a file with secrets.
 ///
 /// # Errors
-/// As [`replace`].
+/// Fails like [`replace`].
 pub fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     rewrite(path, contents, Some(mode)).map(drop)
 }

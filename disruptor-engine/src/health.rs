@@ -85,19 +85,19 @@ impl AlertLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum AlertReason {
-    /// It has been handling one message for too long.
+    /// The agent has been handling one message for too long.
     Stuck,
-    /// It is too far behind.
+    /// The agent is too far behind.
     Behind,
-    /// It was restarted too often.
+    /// The agent was restarted too often.
     Failing,
-    /// Messages take too long to reach it.
+    /// Messages take too long to reach the agent.
     Slow,
-    /// It fails too often.
+    /// The agent fails too often.
     Errors,
-    /// It isn't busy, but doesn't get past a message: it is retrying or backing off.
+    /// The agent isn't busy, but doesn't get past a message, because it is retrying or backing off.
     Stalled,
-    /// It has stopped at a message or a snapshot that it can't decode, and needs an operator.
+    /// The agent has stopped at a message or a snapshot that it can't decode, and needs an operator.
     Halted,
 }
 
@@ -105,11 +105,11 @@ pub enum AlertReason {
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Reading {
-    /// It has handled every event below this sequence.
+    /// Every event below this sequence has been handled.
     pub position: u64,
     /// The event that is being handled. Within a batch, this advances while the position stays the same.
     pub current: Option<u64>,
-    /// The published events that it hasn't handled.
+    /// The number of published events that aren't handled yet.
     pub lag: u64,
     /// The part of the lag that upstream consumers have already released. The agent or stage is responsible
     /// only for these events.
@@ -118,17 +118,17 @@ pub struct Reading {
     pub busy_for: Option<Duration>,
     /// The latency of its last events.
     pub latency: Option<Duration>,
-    /// Its failures since it started.
+    /// The number of failures since the agent or stage started.
     pub errors: u64,
-    /// Its restarts since it started.
+    /// The number of restarts since the agent or stage started.
     pub restarts: u64,
-    /// Whether it was told not to handle events.
+    /// Whether the agent or stage was paused.
     pub is_paused: bool,
-    /// Whether it has stopped until an operator acts.
+    /// Whether the agent or stage has halted, and needs an operator.
     pub is_halted: bool,
 }
 
-/// Counts its whole lag as waiting, as if it had no upstream.
+/// Counts the whole lag as waiting, as if the agent or stage had no upstream consumers.
 impl From<&Status> for Reading {
     fn from(status: &Status) -> Self {
         Self {

@@ -87,7 +87,7 @@ impl Program {
     /// Whether the filter has a result for this JSON, and its first result is neither `false` nor `null`.
     ///
     /// # Errors
-    /// If the data isn't JSON, or the filter raises an error or exceeds a limit.
+    /// Fails if the data isn't JSON, or if the filter raises an error or exceeds a limit.
     pub fn passes(&self, data: &[u8], metadata: &Metadata<'_>) -> Result<bool, Error> {
         Budget::with(|budget| {
             let mut passes = false;

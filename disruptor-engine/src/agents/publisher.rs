@@ -82,7 +82,8 @@ impl<M: MessageType> TypedPublisher<M> {
     /// envelope isn't used.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish); [`PublishError::InMemory`] if the engine is in memory.
+    /// Fails like [`publish`](Self::publish). Also returns [`PublishError::InMemory`] if the engine is in
+    /// memory.
     pub fn publish_as(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         if self.is_in_memory() {
             return Err(PublishError::InMemory);
@@ -96,7 +97,7 @@ impl<M: MessageType> TypedPublisher<M> {
     /// If the future is dropped before it completes, nothing is published.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish).
+    /// Fails like [`publish`](Self::publish).
     pub async fn publish_async(&mut self, message: M) -> Result<Receipt, PublishError> {
         self.publish_in_lane_async(message, Message::default()).await
     }
@@ -104,7 +105,7 @@ impl<M: MessageType> TypedPublisher<M> {
     /// The async version of [`publish_as`](Self::publish_as).
     ///
     /// # Errors
-    /// As [`publish_as`](Self::publish_as).
+    /// Fails like [`publish_as`](Self::publish_as).
     pub async fn publish_as_async(
         &mut self,
         message: M,

@@ -32,7 +32,7 @@ const NEEDS_EVENT: &str = "this consumer has no event yet: call `next` first";
 /// The event with which a consumer starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// The first event that the stream still has.
+    /// The oldest retained event.
     First,
     /// The next event that is committed.
     Live,
@@ -201,7 +201,7 @@ impl Consumer {
     /// events.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Fails like [`next`](Self::next).
     pub fn next_within(&mut self, limit: Duration) -> Result<Option<Event<'_>>, ConsumeError> {
         let deadline = Instant::now() + limit;
         self.take(|consumer| consumer.wait(Some(deadline)))
@@ -210,7 +210,7 @@ impl Consumer {
     /// Returns the next event if one is available, without waiting.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Fails like [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
         self.take(|consumer| consumer.limit() > consumer.next)
     }
@@ -218,7 +218,7 @@ impl Consumer {
     /// Waits for the next event in an async task. It blocks only to read older events from files.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Fails like [`next`](Self::next).
     pub async fn next_async(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
         loop {
             if !self.wait_async().await? {
@@ -234,7 +234,7 @@ impl Consumer {
     /// out to be withheld from this consumer. Returns false if no more events will arrive.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Fails like [`next`](Self::next).
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
         self.begin()?;
         self.confirm()?;
@@ -355,7 +355,7 @@ impl Consumer {
     /// Returns [`Error::Io`] if the outcome can't be stored.
     ///
     /// # Panics
-    /// If the consumer has no name, or has no event yet.
+    /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (named, sequence, _) = self.last();
         named.add_exception(sequence, Outcome::Rejected(reason.into()))
@@ -371,7 +371,7 @@ impl Consumer {
     /// `events` behind.
     ///
     /// # Panics
-    /// If the consumer has no name.
+    /// Panics if the consumer has no name.
     pub fn hold(&mut self, events: u32) {
         let named = self.named.as_ref().expect(NEEDS_NAME);
         named.max_lag.store(events.into(), Ordering::Relaxed);
@@ -383,7 +383,7 @@ impl Consumer {
     /// Returns [`Error::Io`] if the state can't be written.
     ///
     /// # Panics
-    /// If the consumer has no name.
+    /// Panics if the consumer has no name.
     pub fn save_snapshot(&mut self, state: &[u8]) -> Result<(), Error> {
         self.named.as_ref().expect(NEEDS_NAME).save_snapshot(self.next, state)
     }
@@ -395,7 +395,7 @@ impl Consumer {
     /// Returns [`Error::Damaged`] or [`Error::Io`] if the state can't be read.
     ///
     /// # Panics
-    /// If the consumer has no name.
+    /// Panics if the consumer has no name.
     pub fn load_snapshot(&mut self) -> Result<Option<Vec<u8>>, Error> {
         let named = self.named.as_ref().expect(NEEDS_NAME);
         let Some((next, state)) = named.load_snapshot()? else { return Ok(None) };
@@ -525,10 +525,10 @@ impl Consumer {
     /// Returns the event that [`next`](Self::next) has returned last.
     ///
     /// # Errors
-    /// As [`next`](Self::next).
+    /// Fails like [`next`](Self::next).
     ///
     /// # Panics
-    /// If the consumer has no event yet.
+    /// Panics if the consumer has not received an event yet.
     #[inline]
     pub fn current(&self) -> Result<Event<'_>, ConsumeError> {
         let sequence = self.next - 1;

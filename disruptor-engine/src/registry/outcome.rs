@@ -21,14 +21,14 @@ use crate::{Error, files};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The consumer has handled it.
+    /// The consumer has handled the event.
     Handled,
-    /// The consumer has rejected it, for this reason. Downstream consumers don't get it.
+    /// The consumer has rejected the event, for this reason. Downstream consumers don't receive it.
     Rejected(String),
-    /// The consumer gave up on it, for this reason. The event is now among the [dead
+    /// The consumer gave up on the event, for this reason. The event is now among the [dead
     /// letters](crate::Stream::dead_letters).
     Dead(String),
-    /// The consumer doesn't get it, because an upstream consumer rejected it or gave up on it.
+    /// The consumer doesn't receive the event, because an upstream consumer rejected or dead-lettered it.
     Withheld {
         /// The name of the upstream consumer.
         by: String,

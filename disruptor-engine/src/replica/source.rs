@@ -36,7 +36,7 @@ impl Source {
     /// Creates the source with this name. It resumes at the last confirmed position.
     ///
     /// # Errors
-    /// As [`Stream::named`].
+    /// Fails like [`Stream::named`].
     pub fn new(stream: &Stream, name: &str) -> Result<Self, Error> {
         let mut consumer = stream.named(name, Start::First)?;
         consumer.confirm_by_hand();
@@ -70,7 +70,7 @@ impl Source {
     /// Waits in an async task until there is an event to read. Returns false if no more events will arrive.
     ///
     /// # Errors
-    /// As [`Consumer::next`].
+    /// Fails like [`Consumer::next`].
     pub async fn wait(&mut self) -> Result<bool, ConsumeError> {
         self.consumer.wait_async().await
     }
@@ -79,7 +79,7 @@ impl Source {
     /// than `most` is returned alone.
     ///
     /// # Errors
-    /// As [`Consumer::next`].
+    /// Fails like [`Consumer::next`].
     pub fn read(&mut self, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
         read(&mut self.consumer, Sequence::MAX, into, most)
     }
@@ -88,7 +88,7 @@ impl Source {
     /// retention has removed the start of the range, the batch begins with the oldest remaining event.
     ///
     /// # Errors
-    /// As [`Consumer::next`].
+    /// Fails like [`Consumer::next`].
     pub fn read_from(
         &self,
         events: Range<Sequence>,
@@ -101,7 +101,7 @@ impl Source {
     /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
     ///
     /// # Errors
-    /// As [`Consumer::next`].
+    /// Fails like [`Consumer::next`].
     pub fn read_stored(
         &self,
         events: Range<Sequence>,
@@ -140,7 +140,7 @@ impl Source {
     /// Returns the dead letters starting at number `from`, in their stored format, up to about `most` bytes.
     ///
     /// # Errors
-    /// As [`Stream::dead_letters`] and [`Consumer::next`].
+    /// Fails like [`Stream::dead_letters`] and [`Consumer::next`].
     pub fn dead_letters(&self, from: Sequence, most: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
         let letters = DeadLetters::existing(&self.consumer.core)?;
         letters.map_or(Ok(Vec::new()), |letters| letters.stored(from, most))
@@ -239,7 +239,7 @@ impl Source {
     /// Returns the saved states of all consumers.
     ///
     /// # Errors
-    /// As [`Consumer::load_snapshot`].
+    /// Fails like [`Consumer::load_snapshot`].
     pub fn all_states(&self) -> Result<Vec<SavedState>, Error> {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
@@ -247,7 +247,7 @@ impl Source {
     /// Returns the states that consumers have saved since the last call. The first call returns all states.
     ///
     /// # Errors
-    /// As [`Consumer::load_snapshot`].
+    /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
         let (mut states, mut told) = (Vec::new(), Vec::new());
         for named in self.consumer.core.consumers.all() {
@@ -265,7 +265,7 @@ impl Source {
     /// finds all other timers in the replicated events.
     ///
     /// # Errors
-    /// As [`Stream::first_sequence`].
+    /// Fails like [`Stream::first_sequence`].
     pub fn old_timers(&self) -> Result<Vec<(Sequence, Vec<u8>)>, Error> {
         let core = &self.consumer.core;
         Ok(core.timers.before(core.tail().first_sequence()?))

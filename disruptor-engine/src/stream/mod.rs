@@ -242,7 +242,7 @@ impl Stream {
     /// Opens the stream in this directory with default [`Options`], or creates it.
     ///
     /// # Errors
-    /// As [`Options::open`].
+    /// Fails like [`Options::open`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, Error> {
         Options::new().open(directory)
     }

@@ -75,7 +75,7 @@ impl Publisher {
     /// the future is dropped before it completes, nothing is published.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish).
+    /// Fails like [`publish`](Self::publish).
     pub async fn publish_async<'a>(
         &mut self,
         message: impl Into<Message<'a>>,
@@ -164,7 +164,7 @@ impl Publisher {
     /// it is due.
     ///
     /// # Errors
-    /// As [`publish`](Self::publish).
+    /// Fails like [`publish`](Self::publish).
     pub fn publish_at<'a>(
         &mut self,
         due: SystemTime,
@@ -392,7 +392,7 @@ impl Receipt {
     /// Waits until the event is committed, for at most `limit`.
     ///
     /// # Errors
-    /// As [`wait`](Self::wait), and [`CommitError::Timeout`] when the limit has passed.
+    /// Fails like [`wait`](Self::wait). Also returns [`CommitError::Timeout`] if `limit` passes first.
     pub fn wait_within(&self, limit: Duration) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
         let deadline = Instant::now() + limit;
@@ -413,7 +413,7 @@ impl Receipt {
     /// receipt.
     ///
     /// # Errors
-    /// As [`wait`](Self::wait).
+    /// Fails like [`wait`](Self::wait).
     pub async fn committed(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
         core.signal.committed_async(self.sequence, || self.result(core)).await

@@ -11,13 +11,13 @@ use crate::registry::Counts;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum AgentState {
-    /// It handles events, or waits for them.
+    /// The agent or stage is handling events, or waiting for them.
     Running,
-    /// A [control message](crate::Control::Pause) has paused it.
+    /// A [control message](crate::Control::Pause) has paused the agent or stage.
     Paused,
-    /// It has failed, and retries after a backoff.
+    /// The agent or stage has failed, and will retry after a backoff.
     Restarting,
-    /// Its thread has ended.
+    /// The thread of the agent or stage has exited.
     Stopped,
 }
 
@@ -31,24 +31,25 @@ pub struct Status {
     /// The name of the agent or stage, and of its thread. A worker's name ends with a number, as in
     /// `score_2`.
     pub name: String,
-    /// Whether it takes events.
+    /// Whether the agent or stage is running.
     pub state: AgentState,
-    /// It has handled every event below this sequence.
+    /// Every event below this sequence has been handled.
     pub position: u64,
     /// The outcomes of the events below `position`. An in-memory engine keeps no counts.
     pub counts: Counts,
-    /// The number of committed events that it has yet to handle or to replay.
+    /// The number of committed events that still have to be handled or replayed.
     pub lag: u64,
     /// The number of events that it has handled and passed downstream. For an agent, this includes replayed
     /// events.
     pub handled: u64,
-    /// The number of events that it has filtered out or rejected itself.
+    /// The number of events that this agent or stage has itself filtered out or rejected.
     pub withheld: u64,
-    /// How many events it handled per second, over the last second or longer.
+    /// The number of events handled per second, averaged over the last second or longer.
     pub per_second: u64,
     /// The sequence of the event that it is handling.
     pub message: Option<Sequence>,
-    /// How long it has been handling this event or its batch. A long time means that it is stuck.
+    /// How long the current event or batch has been running. A long time means that the agent or stage is
+    /// stuck.
     pub busy_for: Option<Duration>,
     /// The time since the start of its last completed batch.
     pub idle_for: Option<Duration>,
@@ -60,7 +61,7 @@ pub struct Status {
     pub dead: u64,
     /// The reason of its last failure.
     pub last_error: Option<String>,
-    /// Why it can't continue until an operator intervenes, and how to fix that.
+    /// Why the agent or stage can't continue until an operator intervenes, and how to fix the problem.
     pub halted: Option<String>,
     /// The number of messages in an agent's [outbox](crate::AgentOptions::outbox).
     pub outbox: usize,

@@ -66,7 +66,7 @@ impl<T: Task> Supervisor<T> {
     /// Creates a supervisor that resumes at the consumer's position, and reports to `progress`.
     ///
     /// # Panics
-    /// If the consumer has no name.
+    /// Panics if the consumer has no name.
     pub fn new(task: T, mut consumer: Consumer, retry: Retry, progress: Arc<Progress>) -> Self {
         consumer.confirm_by_hand();
         let named = consumer.named.clone().expect("create the consumer with `Stream::named`");
