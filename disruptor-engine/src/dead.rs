@@ -77,7 +77,7 @@ impl Consumer {
     /// Returns an [`Error`] if the event can't be stored there.
     ///
     /// # Panics
-    /// Fails like [`reject`](Self::reject).
+    /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;
