@@ -114,7 +114,8 @@ impl PollerTimeout {
     }
 }
 
-/// The stage with this mark that hasn't handled the event `must_pass`, and the next sequence that it handles.
+/// Finds a stage with this mark that hasn't handled the event `must_pass`. Returns the stage and the next
+/// sequence that it will handle.
 fn held_back_by<M: Memory>(memory: &M, mark: usize, must_pass: i64) -> Option<(usize, Sequence)> {
     let mut marked = memory
         .stages()

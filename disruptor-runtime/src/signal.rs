@@ -1,4 +1,4 @@
-//! Wake-ups for threads and tasks that block: each word that they wait for has a signal.
+//! Wake-ups for threads and tasks that block. Every word that they can wait for has a signal.
 //!
 //! A signal has two parts. Publishers read only [`Waiting`], which several processes may share. [`Parking`]
 //! belongs to one process.
@@ -30,8 +30,9 @@ const SETTLING_DELAY: Duration = Duration::from_micros(50);
 #[repr(C)]
 #[derive(Debug, Default)]
 pub struct Waiting {
-    /// The number of parked threads and registered wakers that haven't been woken. Changes only under the
-    /// lock of [`Parking`]. If several processes share the signal, this has flags instead: see `between`.
+    /// The number of parked threads and registered wakers that haven't been woken. It changes only under the
+    /// lock of [`Parking`]. If several processes share the signal, this field holds flags instead of a count
+    /// (see `between`).
     waiters: AtomicU32,
     /// Threads of several processes sleep here.
     moved: Futex,
@@ -49,12 +50,13 @@ pub(crate) struct Parking {
 }
 
 impl Waiting {
-    /// True if somebody waits, and must be [woken](Signal::wake). The caller has stored the word before.
+    /// True if a thread or task is waiting, and must be [woken](Signal::wake). The caller must store the
+    /// progress word before this call.
     #[inline]
     pub(crate) fn has_waiters(&self) -> bool {
-        // Pairs with the fence in `park` and `register`. One thread stores the word and then reads `waiters`,
-        // the other increments `waiters` and then reads the word: at least one of them sees the other's store
-        // (Dekker). No wake-up is lost.
+        // Pairs with the fence in `park` and `register`. One thread stores the word and then reads `waiters`.
+        // The other thread increments `waiters` and then reads the word. At least one of them sees the
+        // other's store (Dekker), so no wake-up is lost.
         fence(Ordering::SeqCst);
         self.has_dozing_waiters()
     }
@@ -115,7 +117,7 @@ impl<'a> Signal<'a> {
         std::ptr::eq(self.waiting, other.waiting)
     }
 
-    /// Wakes all waiters. The caller has stored the word before.
+    /// Wakes all waiters. The caller must store the progress word before this call.
     #[inline]
     pub(crate) fn notify(self) {
         if self.waiting.has_waiters() {
@@ -138,7 +140,8 @@ impl<'a> Signal<'a> {
         if let Some(segment) = &parking.segment {
             return self.wake_processes(&**segment);
         }
-        // Once this has the lock, a waiter that has found nothing is inside `wait`.
+        // Once this thread holds the lock, any waiter whose last check found no progress is already inside
+        // `wait`.
         #[cfg_attr(not(feature = "async"), allow(unused_mut))]
         let mut wakers = lock(&parking.wakers);
         // This wakes all waiters. Nobody needs to wake them again until a new waiter arrives.
@@ -159,12 +162,12 @@ impl<'a> Signal<'a> {
         self.park_after(None, limit, || {}, ready);
     }
 
-    /// Like [`park`](Self::park), for threads that are notified without a fence: it counts itself in
-    /// `waiters`, calls `announce`, and checks `ready` only after a short delay. Returns true if it was
-    /// woken.
+    /// Like [`park`](Self::park), for threads that are notified without a fence. The thread increments
+    /// `waiters`, calls `announce`, and checks `ready` only after a short delay. Returns true if the thread
+    /// was woken.
     ///
-    /// By then, a publication that missed this waiter has left its CPU's store buffer, which takes
-    /// nanoseconds. No CPU manual guarantees a bound, so the park must have a timeout.
+    /// If a publisher missed this waiter, the delay gives the publisher's store time to leave its CPU's store
+    /// buffer. That takes nanoseconds, but no CPU manual guarantees a bound, so the park must have a timeout.
     #[cold]
     pub(crate) fn doze(
         self,
@@ -230,7 +233,8 @@ mod tests {
         }
     }
 
-    /// A thread that moves the word ten thousand times while the waiter wakes up wakes it once.
+    /// A thread that advances the word ten thousand times while the waiter is waking up sends only one
+    /// wake-up.
     #[test]
     fn woken_waiter_is_not_woken_again() {
         let signal = Arc::new(LocalSignal::default());

@@ -1,21 +1,22 @@
 //! The ring through which a tap passes copies of events to observers in other processes.
 //!
 //! A slot consists of atomic words: a stamp, the event's sequence, and the event. The stamp tells an observer
-//! whether a copy was overwritten while it was reading. The tap can therefore leave any observer behind, even
-//! a stopped one.
+//! whether a copy was overwritten while the observer was reading it. The tap can therefore safely overtake
+//! any observer, even a stopped one.
 //!
-//! Positions count the copies from 0, without gaps. They differ from sequences downstream of a filter and
-//! after a restart.
+//! Positions number the copies from 0, without gaps. A copy's position differs from its event's sequence if
+//! the tap is downstream of a filter, or has been restarted.
 
 use std::time::Duration;
 
 use crate::Sequence;
 use crate::sync::{AtomicI64, AtomicU32, AtomicU64, Futex, Ordering, fence, hint};
 
-/// The position of a seat that holds nothing back.
+/// The position stored in a seat that doesn't block the tap.
 const FREE: i64 = i64::MAX;
 
-/// What a tap and its observers share besides seats and slots. Zeros are the value for a new tap.
+/// The state that a tap and its observers share, apart from seats and slots. In a new tap, all fields are
+/// zero.
 #[repr(C, align(64))]
 #[derive(Debug, Default)]
 pub struct TapWords {
@@ -37,7 +38,7 @@ impl TapWords {
     #[inline]
     #[must_use]
     pub fn cursor(&self) -> i64 {
-        // Acquire: pairs with `TapWriter::write`, so the copies below it are there.
+        // Acquire: pairs with `TapWriter::write`, so the copies below the cursor are visible.
         self.cursor.load(Ordering::Acquire)
     }
 
@@ -48,33 +49,33 @@ impl TapWords {
         // Also pairs with the fence in `TapReader::join`: see `TapWriter::renew`.
         fence(Ordering::SeqCst);
         if self.sleepers.load(Ordering::Relaxed) != 0 {
-            // Relaxed: the increment of the counter, which follows, publishes it.
+            // Relaxed: the following increment of the counter publishes this write.
             self.sleepers.swap(0, Ordering::Relaxed);
             self.moved.raise();
         }
     }
 }
 
-/// The seat of an observer that holds back the tap.
+/// A seat: the shared entry through which an observer makes the tap wait for it.
 #[repr(C, align(64))]
 #[derive(Debug, Default)]
 pub struct Held {
     /// The next position that the observer reads, or [`FREE`].
     next: AtomicI64,
-    /// How long it may hold back the tap at a time, in milliseconds.
+    /// The maximum time that the observer may block the tap at a stretch, in milliseconds.
     limit: AtomicU32,
 }
 
 impl Held {
-    /// Returns the next position that the observer reads, or `None` if the seat holds nothing back.
+    /// Returns the next position that the observer reads, or `None` if the seat is free.
     #[must_use]
     pub fn next(&self) -> Option<i64> {
-        // Acquire: pairs with `TapReader::hold`: the observer has read everything below it. Also pairs with
-        // `TapReader::join`, so the limit is there.
+        // Acquire: pairs with `TapReader::hold`, so the observer has finished reading every copy below this
+        // position. Also pairs with `TapReader::join`, so the seat's limit is visible.
         Some(self.next.load(Ordering::Acquire)).filter(|next| *next != FREE)
     }
 
-    /// Makes the seat hold nothing back.
+    /// Frees the seat, so that it no longer blocks the tap.
     pub fn free(&self) {
         // Relaxed: the stamps protect an observer that still reads.
         self.next.store(FREE, Ordering::Relaxed);
@@ -84,7 +85,7 @@ impl Held {
 /// The memory of a tap.
 #[derive(Clone, Copy, Debug)]
 pub struct Copies<'a> {
-    /// The cursor, and what goes with it.
+    /// The cursor and the other shared words.
     pub words: &'a TapWords,
     /// The seats. All are [free](Held::free) in a new tap.
     pub seats: &'a [Held],
@@ -107,8 +108,8 @@ impl Copies<'_> {
     }
 }
 
-/// Returns the stamp of a slot that contains this copy. A stamp that is one less means that the copy is being
-/// written.
+/// Returns the stamp of a slot that contains the copy at this position. While the copy is being written, the
+/// slot's stamp is this value minus one.
 fn stamp(position: i64) -> u64 {
     2 * position as u64 + 2
 }
@@ -153,15 +154,15 @@ impl TapWriter {
         // The fence in `wake` ensures that either the tap sees the new seat, or the observer sees the new
         // reach.
         copies.words.wake();
-        // Acquire: pairs with `TapReader::join`, so the seat is there.
+        // Acquire: pairs with `TapReader::join`, so the new observer's seat is visible.
         let joins = copies.words.joins.load(Ordering::Acquire);
         if joins != self.joins {
             (self.joins, self.free) = (joins, 0);
         }
     }
 
-    /// Returns true if the next copy has room. Calls `is_lost` with the index and limit of each seat that is
-    /// in the way, and leaves that observer behind if it returns true.
+    /// Returns true if there is room for the next copy. Calls `is_lost` with the index and limit of each seat
+    /// that blocks the tap. If `is_lost` returns true, the tap stops waiting for that observer.
     #[cold]
     pub fn make_room(
         &mut self,
@@ -173,7 +174,8 @@ impl TapWriter {
             let Some(next) = seat.next() else { continue };
             // Relaxed: it was written before the position.
             let limit = Duration::from_millis(seat.limit.load(Ordering::Relaxed).into());
-            // Relaxed: the observer finds later stamps. If it has just moved, it keeps its seat.
+            // Relaxed: an observer that is overtaken detects it from the newer stamps. If the observer has
+            // just advanced, it keeps its seat.
             let is_left = next + copies.slots <= self.next
                 && is_lost(index, limit)
                 && seat.next.compare_exchange(next, FREE, Ordering::Relaxed, Ordering::Relaxed).is_ok();
@@ -183,7 +185,8 @@ impl TapWriter {
         }
         self.free = slowest.saturating_add(copies.slots);
         if self.next >= self.free {
-            // The copies so far must not wait for the end of the batch.
+            // Wake the observers now, so that they can read the copies written so far without waiting for the
+            // end of the batch.
             copies.words.wake();
         }
         self.next < self.free
@@ -221,10 +224,11 @@ pub struct TapReader {
 }
 
 impl TapReader {
-    /// Joins at the next copy, or at the latest at the copy before the sequence `from`. That earlier copy
-    /// proves that nothing in between was missed.
+    /// Starts an observer at the next copy. If `from` is given, the observer starts no later than the copy
+    /// that precedes that sequence. That earlier copy proves that no event in between was missed.
     ///
-    /// If given a limit and the index of a seat that no other observer has, it holds back the tap.
+    /// If the caller passes a limit and the index of a seat that no other observer uses, the tap waits for
+    /// this observer.
     #[must_use]
     pub fn join(copies: Copies<'_>, from: Option<Sequence>, seat: Option<(usize, Duration)>) -> Self {
         let words = copies.words;
@@ -263,8 +267,8 @@ impl TapReader {
         }
     }
 
-    /// Copies the next surviving event into `event`. Returns its sequence, and how many copies before it were
-    /// overwritten. Returns `None` if the observer has caught up.
+    /// Copies the next event that hasn't been overwritten into `event`. Returns its sequence, and how many
+    /// copies before it were overwritten. Returns `None` if the observer has caught up.
     #[inline]
     pub fn take(&mut self, copies: Copies<'_>, event: &mut [u64]) -> Option<(Sequence, u64)> {
         let cursor = copies.words.cursor();
@@ -279,7 +283,8 @@ impl TapReader {
                 self.hold(copies);
                 return Some((sequence, missed));
             }
-            // It was overwritten meanwhile, and the copies shortly after it are about to be.
+            // The copy was overwritten in the meantime, and the next few copies are about to be overwritten
+            // too.
             hint::spin_loop();
             let cursor = copies.words.cursor();
             position = (position + 1).max(cursor - copies.slots / 2).min(cursor - 1);
@@ -302,7 +307,8 @@ impl TapReader {
     pub fn sleep(&self, copies: Copies<'_>, limit: Duration, is_over: &dyn Fn() -> bool) {
         let words = copies.words;
         let seen = words.moved.count();
-        // Relaxed: the load of the count, which acquires, orders it after the clearing by an earlier wake-up.
+        // Relaxed: the Acquire load of the count orders this write after any earlier wake-up that cleared the
+        // flag.
         words.sleepers.swap(1, Ordering::Relaxed);
         // Pairs with the fence in `TapWords::wake`.
         fence(Ordering::SeqCst);
@@ -321,7 +327,8 @@ fn read(copies: Copies<'_>, position: i64, event: &mut [u64]) -> Option<Sequence
     for (to, from) in event.iter_mut().zip(&slot[Copies::HEAD..]) {
         *to = from.load(Ordering::Relaxed);
     }
-    // Pairs with the fence in `TapWriter::write`: if a word was of a later copy, the stamp has changed.
+    // Pairs with the fence in `TapWriter::write`. If any word that was read belongs to a later copy, the
+    // changed stamp is visible.
     fence(Ordering::Acquire);
     (slot[0].load(Ordering::Relaxed) == stamp(position)).then_some(sequence)
 }

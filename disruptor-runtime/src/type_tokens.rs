@@ -2,9 +2,9 @@
 
 use std::marker::PhantomData;
 
-/// A ring of `N` events for `STAGES` stages. It is passed to each function that binds a handler, so that the
-/// event type that one handler fixes is known to the others. Invariant, so that lifetimes in `E` can't change
-/// between two calls.
+/// A token for a ring of `N` events and `STAGES` stages. The token is passed to each function that binds a
+/// handler, so that an event type inferred from one handler also applies to the other handlers. It is
+/// invariant, so that lifetimes in `E` can't change between two calls.
 pub struct Ring<E, const N: usize, const STAGES: usize>(PhantomData<fn(E) -> E>);
 
 /// The type of the events, which is always [`Send`].

@@ -1,13 +1,15 @@
 //! Signals that several processes share.
 //!
-//! A lock can't live in shared memory: a process that dies would never release it. So `waiters` has a flag
-//! for threads and one for tasks, and threads sleep on a counter that each wake-up increments. A waker first
-//! clears the flags and then increments the counter. A thread reads the counter, sets its flag, and sleeps
-//! only while the counter still has the value that it read. If its flag was cleared too early, the counter is
-//! incremented afterwards, so the thread doesn't sleep.
+//! A lock can't be kept in shared memory, because a process that dies would never release it. Instead,
+//! `waiters` has one flag for threads and one for tasks, and threads sleep on a counter that each wake-up
+//! increments. The waking thread first clears the flags and then increments the counter. A waiting thread
+//! reads the counter, sets its flag, and sleeps only while the counter still has the value that it read. If
+//! the flag was cleared too early, the counter is incremented afterwards, so the waiting thread doesn't
+//! sleep.
 //!
-//! A process that dies between the two steps, or before it checks the flags, wakes nobody. The other
-//! processes notice the death, and [wake all waiters](Signal::wake_anyway).
+//! A process sends no wake-up if it dies before checking the flags, or between clearing the flags and
+//! incrementing the counter. The other processes detect that it has died, and [wake all
+//! waiters](Signal::wake_anyway).
 
 use std::time::Duration;
 
@@ -23,7 +25,7 @@ const TASKS: u32 = 1 << 1;
 impl Signal<'_> {
     /// Wakes the waiters of all processes.
     pub(super) fn wake_processes(self, segment: &dyn Segment) {
-        // Relaxed: the increment of the counter, which follows, publishes it.
+        // Relaxed: the following increment of the counter publishes this write.
         let waiters = self.waiting.waiters.swap(0, Ordering::Relaxed);
         self.waiting.moved.raise();
         if waiters & TASKS != 0 {
@@ -57,8 +59,8 @@ impl Signal<'_> {
     ) -> bool {
         let moved = &self.waiting.moved;
         let seen = moved.count();
-        // Relaxed: the fence orders it before the check of the word. The load of the count, which acquires,
-        // orders it after the clearing by an earlier wake-up.
+        // Relaxed: the fence orders this write before the check of the word. The Acquire load of the count
+        // orders this write after any earlier wake-up that cleared the flag.
         self.waiting.waiters.fetch_or(THREADS, Ordering::Relaxed);
         announce();
         // Pairs with the fence in `has_waiters`.

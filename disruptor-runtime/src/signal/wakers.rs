@@ -7,8 +7,8 @@ use super::Signal;
 use crate::panics::quietly;
 use crate::sync::{Ordering, fence, lock, process};
 
-/// Identifies a future, or anything else that is polled, for its whole life. It has at most one waker at each
-/// signal.
+/// Identifies a future, or anything else that is polled, for its whole lifetime. A waiter has at most one
+/// waker registered at each signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WaiterId(u64);
 
@@ -26,8 +26,8 @@ impl WaiterId {
 pub(super) struct Wakers(BTreeMap<WaiterId, Waker>);
 
 impl Wakers {
-    /// Wakes them all. A waker is foreign code, so no lock is held while it runs. If one panics, the others
-    /// are still woken, and the thread that moved the word isn't affected.
+    /// Calls all wakers. A waker is foreign code, so no lock is held while it runs. If one waker panics, the
+    /// others are still called, and the thread that advanced the word isn't affected.
     pub(super) fn wake(self) {
         for waker in self.0.into_values() {
             quietly(|| waker.wake());
@@ -36,8 +36,9 @@ impl Wakers {
 }
 
 impl Signal<'_> {
-    /// Registers a waker, replacing the same waiter's earlier waker, unless `ready` returns true. Returns the
-    /// result of `ready`; if that is true, the waiter has no waker registered here.
+    /// Registers a waker unless `ready` returns true. The new waker replaces any earlier waker of the same
+    /// waiter. Returns the result of `ready`. If the result is true, the waiter has no waker registered at
+    /// this signal.
     ///
     /// The next [`notify`](Self::notify) calls the waker once and removes it.
     #[cold]
@@ -143,7 +144,8 @@ mod tests {
         assert_eq!(count.0.load(Ordering::Relaxed), 1);
     }
 
-    /// A waker may use the signal that calls it, as with an executor that polls in place.
+    /// A waker may use the signal that is calling it. This happens with an executor that polls the task
+    /// directly from the waker.
     #[test]
     fn waker_may_register_again_while_it_is_called() {
         struct Returns(LocalSignal, AtomicUsize);
@@ -159,7 +161,7 @@ mod tests {
         returns.0.get().register(waiter, &Waker::from(Arc::clone(&returns)), || false);
         returns.0.get().notify();
         assert_eq!(returns.1.load(Ordering::Relaxed), 1);
-        // Otherwise its own waker would keep it alive forever.
+        // Otherwise the registered waker would form a reference cycle, and the signal would never be freed.
         let left = std::mem::take(&mut *lock(&returns.0.parking.wakers));
         assert_eq!(left.0.len(), 1);
         drop(left);

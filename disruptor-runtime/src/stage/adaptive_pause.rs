@@ -1,17 +1,19 @@
 //! Short delays ("rests") that let events accumulate, when that speeds up a dense stream.
 //!
-//! A stage that polls after every few events takes the cache lines of the polled word and of the slots away
-//! from their writer each time. Both threads then run in lockstep, and each event costs a cache line transfer
-//! between cores. If the stage rests for a moment, the writer keeps its lines meanwhile, and they move once
-//! for hundreds of events.
+//! If a stage polls after every few events, each poll takes the cache lines of the polled word and of the
+//! slots away from the writing thread. Both threads then run in lockstep, and each event costs a cache line
+//! transfer between cores. If the stage pauses briefly, the writer keeps those cache lines during the pause,
+//! and they are transferred only once for hundreds of events.
 //!
-//! When such transfers are not the bottleneck, a rest only adds latency. A stage can't see what limits the
-//! other threads, so it runs a trial: it handles a few batches without rests and a few with them, and
-//! measures the throughput. It rests as long as that makes the stream at least 1.5 times as fast.
+//! When cache line transfers are not the bottleneck, a rest only adds latency. A stage can't see what limits
+//! the other threads, so it runs a trial. In a trial, the stage handles a few batches without rests and a few
+//! with rests, and compares the throughput. The stage keeps resting as long as rests make the stream at least
+//! 1.5 times as fast.
 //!
 //! When threads share a core, events accumulate while the other threads run. The stage then finds a large
-//! batch, followed by smaller and smaller ones, and each poll takes the line from the writer for fewer
-//! events. So it yields as soon as the first small batch is done; it would have yielded soon anyway.
+//! batch, followed by smaller and smaller batches. Each poll takes the cache line from the writer, but finds
+//! fewer events. The stage therefore yields as soon as it has finished the first small batch. It would have
+//! yielded soon anyway.
 
 use std::time::{Duration, Instant};
 
@@ -24,26 +26,28 @@ use crate::wait::Wait;
 /// What a stage polls, and the event rate above which rests may help.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source {
-    /// Smaller batches don't count: their events don't arrive as a stream.
+    /// The minimum batch size that counts. Smaller batches mean that the events aren't arriving as a
+    /// continuous stream.
     least: i64,
-    /// Only batches that the stage's first poll finds count.
+    /// If true, a batch counts only if the stage found it on its first poll.
     at_once: bool,
-    /// Events per second. In a sparser stream, cache lines aren't a bottleneck.
+    /// The minimum rate for rests, in events per second. At lower rates, cache line transfers aren't a
+    /// bottleneck.
     dense: f64,
     /// How much faster rests must make the stream.
     gain: f64,
 }
 
 impl Source {
-    /// A cursor or progress word. Its writer continues while the line is in transit, so several events arrive
-    /// at a time.
+    /// A cursor or progress word. The writer keeps working while the word's cache line is being transferred,
+    /// so several events arrive at a time.
     const WORD: Self = Self { least: 4, at_once: true, dense: 20e6, gain: 1.5 };
-    /// Like `WORD`, with events of half a cache line or more. Nearly every event moves a line, so threads
-    /// that run in lockstep on distant cores reach only about 10 M events/s.
+    /// Like `WORD`, for events of half a cache line or more. Nearly every event causes a cache line transfer,
+    /// so threads that run in lockstep on distant cores reach only about 10 M events/s.
     const WORD_WITH_LARGE_EVENTS: Self = Self { dense: 5e6, ..Self::WORD };
-    /// The stamps of several producers. Each of them waits until all cores see its last event, so it waits
-    /// for the stage's cache lines at each event. Even with only one active producer, publishing one by one
-    /// then reaches only 2 to 10 M events/s.
+    /// The stamps of several producers. Each producer waits until its last event is visible to all cores, so
+    /// for every event it has to fetch cache lines back from the stage. Publishing events one by one then
+    /// reaches only 2 to 10 M events/s, even if only one producer is active.
     const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
 
     /// Returns the source of a stage with events of this type, which polls stamps or a word.
@@ -59,9 +63,11 @@ impl Source {
 
 /// With batches of this size or larger, the stage and the writer don't run in lockstep.
 const LARGE_BATCH: i64 = 512;
-/// The best of 0.4 to 12 µs: docs/operating/tuning.md.
+/// The length of a rest. This was the best of the measured values from 0.4 to 12 µs
+/// (docs/operating/tuning.md).
 const REST: Duration = Duration::from_micros(2);
-/// The number of small batches in a turn. The stage reads the clock at each turn's end.
+/// The number of small batches in one measurement period, called a turn. The stage reads the clock at the end
+/// of each turn.
 const TURN: u32 = 32;
 
 /// What a stage does after a small batch.
@@ -165,7 +171,7 @@ impl AdaptivePause {
 /// Compares turns with and without rests.
 #[derive(Debug)]
 struct Trials {
-    /// Trials run only in streams with more events per second.
+    /// Trials run only if the stream has more than this many events per second.
     dense: f64,
     gain: f64,
     /// The result of the last trial.
@@ -182,11 +188,12 @@ struct Trials {
 }
 
 impl Trials {
-    /// A trial has three pairs of turns, each with one turn without rests and one with them. Two pairs
-    /// decide, because the thread may be preempted during one pair.
+    /// A trial has three pairs of turns. Each pair has one turn without rests and one turn with rests. Two of
+    /// the three pairs decide the result, because the thread may be preempted during one pair.
     const TURNS: u32 = 6;
     const PAIRS_TO_WIN: u32 = 2;
-    /// The time between trials: while rests pay off, and the initial and maximum time while they don't.
+    /// The intervals between trials. The first constant applies while rests pay off. The other two are the
+    /// initial and the maximum interval while rests don't pay off.
     const INTERVAL_WHILE_RESTING: Duration = Duration::from_millis(10);
     const MIN_INTERVAL: Duration = Duration::from_millis(1);
     const MAX_INTERVAL: Duration = Duration::from_secs(1);
@@ -231,8 +238,8 @@ impl Trials {
         }
     }
 
-    /// Records a turn in which the stream was sparse, if only for a moment. Its time says nothing about cache
-    /// lines, so a running trial has no result.
+    /// Records a turn in which the stream was sparse, even if only briefly. The duration of such a turn says
+    /// nothing about cache line transfers, so a trial in progress ends without a result.
     fn thin(&mut self, time: Duration) -> bool {
         self.elapsed += time;
         let before = self.worth_it;
@@ -268,8 +275,8 @@ mod tests {
 
     const EVENTS: f64 = 320.0;
 
-    /// Runs turns for the duration `long`, at these rates without and with rests, in millions of events per
-    /// second. Returns the fraction of the time that was spent in turns with rests.
+    /// Simulates turns for the duration `long`. The two rates apply to turns without and with rests, in
+    /// millions of events per second. Returns the fraction of the time that was spent in turns with rests.
     fn part_with_rests(trials: &mut Trials, without: f64, with: f64, long: Duration) -> f64 {
         let (mut rests, mut time, mut rested) = (false, Duration::ZERO, Duration::ZERO);
         while time < long {

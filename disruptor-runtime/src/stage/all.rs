@@ -5,16 +5,17 @@ use super::{Handler, HandlerMut, HandlerResult, Release};
 use crate::Sequence;
 use crate::failure::BoxError;
 
-/// Several handlers as one: each event goes to the first, then to the next, and so on.
+/// Combines several handlers into one. Each event is passed to every handler, in order.
 ///
-/// If one handler returns an error, the handlers after it don't see the event (unless a retry redelivers it),
-/// and the stage's `on_error` decides. Part of a batch is released when all handlers release it after the
-/// same event; every handler is asked. If any of them withholds an event, downstream stages don't see it. The
-/// other handlers do see it, because they belong to the same stage.
+/// If one handler returns an error, the stage's `on_error` policy decides what happens. The handlers after
+/// the failed one don't see the event, unless a retry redelivers it. Part of a batch is released only if all
+/// handlers release it after the same event. Every handler is asked, even if an earlier one has declined. If
+/// any handler withholds an event, downstream stages don't see that event. The other handlers still see it,
+/// because they belong to the same stage.
 ///
-/// In a declaration, `a + b` puts two stages on one thread: `b` sees a batch when `a` has finished it, and
-/// each has its own position in the topology and its own `on_error`. `All`, in contrast, combines handlers
-/// into one stage, and they take turns event by event.
+/// In a declaration, `a + b` puts two stages on one thread. Stage `b` sees a batch when `a` has finished it,
+/// and each stage has its own position in the topology and its own `on_error`. In contrast, `All` combines
+/// handlers into one stage, and all of them handle an event before the next event is handled.
 ///
 /// ```
 /// use disruptor_runtime::{All, Handler};

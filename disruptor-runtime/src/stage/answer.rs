@@ -1,9 +1,9 @@
 //! Infers a closure's error type when the closure leaves it unconstrained.
 //!
-//! `|raw| { out.send(raw)?; Ok(()) }` doesn't determine its error type: `?` could convert into any type. The
-//! expansion wraps such an `Ok(())` in `answer(…).disruptor_answer()`. If the type is unconstrained, the
-//! compiler picks the first method below, which makes it [`BoxError`]. If the type is already known, it picks
-//! the second.
+//! `|raw| { out.send(raw)?; Ok(()) }` doesn't determine its error type, because `?` could convert into any
+//! type. The macro wraps such an `Ok(())` in `answer(…).disruptor_answer()`. If the error type is
+//! unconstrained, the compiler picks the first method below, which sets the type to [`BoxError`]. If the type
+//! is already known, the compiler picks the second method.
 
 use crate::sync::Cell;
 use std::ops::Deref;

@@ -23,15 +23,15 @@ pub trait Bound {
 /// `apply` and `picks` touch only those parts of the given events that the stage's declaration names. If
 /// several workers handle the same events, no two pick the same event, unless they only read.
 pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
-    /// True if the handler is told where batches end. What it does at that point (a sync, a flush) is part of
-    /// handling the whole batch, so no event counts as handled before the batch ends.
+    /// True if the handler is notified of the end of each batch. Its work at that point, such as a sync or a
+    /// flush, applies to the whole batch. No event therefore counts as handled before the batch ends.
     const ATOMIC_BATCHES: bool;
 
     /// True if some events of a batch may be for other workers.
     const FILTERS: bool = false;
 
-    /// Returns false if the handler, which must exist by now, never withholds an event. If the handler's type
-    /// decides that, the compiler removes the code for withheld events.
+    /// Returns false if the handler never withholds an event. The handler must already have been created. If
+    /// the result follows from the handler's type, the compiler removes the code for withheld events.
     #[inline(always)]
     fn may_withhold(&mut self) -> bool {
         true
@@ -48,7 +48,7 @@ pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
     /// Returns true if this event is for this worker.
     ///
     /// # Safety
-    /// The event is valid, and nobody writes the part that decides.
+    /// The event must be valid, and no thread may write the part of it that selects the worker.
     #[inline(always)]
     unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
         let _ = (event, sequence);
@@ -70,8 +70,8 @@ pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
     /// Handles `events`, the first of which has the sequence `first`. `closes` is true if the batch ends with
     /// them. Keeps the current sequence in `at`, in case the handler panics.
     ///
-    /// Returns after the first event that is released or withheld, even if some of `events` are left, with
-    /// `at` just after that event. At that point no reference to events below `at` remains.
+    /// Returns early after the first event that is released or withheld, even if more `events` remain. `at`
+    /// is then the sequence after that event, and no reference to any event below `at` remains.
     ///
     /// # Safety
     /// The events are valid. During the call, nobody else reads the parts that the stage writes, or writes

@@ -1,10 +1,10 @@
-//! One batch of a stage: handles its events in slices, around gaps, and continues after an error as the
-//! stage's policy decides.
+//! Handles one batch of a stage. The events are handled in slices that skip any gaps. After an error, the
+//! stage's policy decides how the batch continues.
 //!
-//! A gap is a sequence whose event the stage must not see: a producer has aborted its claim, or an upstream
-//! stage has withheld the event. Most batches have no gaps, and a flag in the progress word announces the
-//! batches that may have some. These have their own code path, which also handles a batch after an error, so
-//! the handler's code is compiled only twice.
+//! A gap is a sequence whose event the stage must not see, because a producer has aborted its claim or an
+//! upstream stage has withheld the event. Most batches have no gaps. A flag in the progress word marks the
+//! batches that may have gaps, and those batches take a separate code path. The same path also resumes a
+//! batch after an error, so the handler's code is compiled only twice.
 
 use std::ops::Range;
 
@@ -29,8 +29,8 @@ pub(crate) struct Place {
     before: Vec<usize>,
     /// True after the first gap.
     gaps: bool,
-    /// For a stage that is the first to see gaps, or that creates them: from this sequence on, every stage
-    /// has passed the last gap.
+    /// Once this stage reaches this sequence, every stage has passed the last gap. Only a stage that creates
+    /// gaps, or is the first to see them, uses this field.
     gap_free_from: Sequence,
     /// The number of events that the stage has withheld since it last stored its word.
     withheld: usize,
@@ -45,8 +45,9 @@ impl Place {
 
     /// Like `new`, for the start of a stage's thread.
     ///
-    /// If the stage previously ran in another process, its knowledge of gaps is lost. There may then be gaps
-    /// among the next events, and stale marks from the last lap or from a batch that it never finished.
+    /// If the stage previously ran in another process, what it knew about gaps is lost. There may then be
+    /// gaps among the next events. There may also be stale marks, from the previous lap or from a batch that
+    /// the stage never finished.
     pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
         if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
@@ -59,7 +60,8 @@ impl Place {
     /// Records that there may be gaps among the next events, according to `word`.
     ///
     /// A `first` stage sees the producers' gaps itself. It announces them to downstream stages for one lap of
-    /// the ring after the last gap: nothing is published beyond that before every stage has passed the gap.
+    /// the ring after the last gap. One lap is enough, because no later event can be published until every
+    /// stage has passed the gap.
     #[cold]
     pub(crate) fn note_gaps<M: Memory>(&mut self, memory: &M, word: i64, first: bool) {
         if !self.gaps {
@@ -80,9 +82,9 @@ impl Place {
             || self.before.iter().any(|word| memory.local(*word).withheld.has(sequence))
     }
 
-    /// Returns [`HOLES`] if downstream stages must check for gaps below this stage's progress. They must if
-    /// this stage had to (`gaps`), or if it has recently seen or created a gap, which only some stages can do
-    /// (`may`).
+    /// Returns [`HOLES`] if downstream stages must check for gaps below this stage's progress. That is the
+    /// case if this stage had to check for gaps itself (`gaps`), or if it has recently seen or created a gap.
+    /// `may` is true for the stages that can see a gap first or create one.
     #[inline(always)]
     pub(crate) fn gap_flag(&self, gaps: bool, may: bool) -> i64 {
         if gaps || may && self.next < self.gap_free_from { HOLES } else { 0 }
@@ -95,15 +97,15 @@ impl Place {
 
     /// Hides these events, which the stage has just handled, from downstream stages.
     fn withhold(&mut self, marks: &Marks, events: Range<Sequence>) {
-        // Up to that sequence, such an event's bit may still be set, and be mistaken for the bit of a later
-        // event in the same slot.
+        // Until that sequence, the bit of a withheld event may still be set, and could be mistaken for the
+        // bit of a later event in the same slot.
         self.gap_free_from = self.gap_free_from.max(events.end + marks.span());
         self.withheld += (events.end - events.start) as usize;
         marks.set(events, true);
     }
 
-    /// Clears the marks of the stage with this word from `next` up to `end`: marks left from the previous
-    /// lap, and marks of events that a retry handles again.
+    /// Clears the marks of the stage with this word, from `next` up to `end`. These marks are either left
+    /// over from the previous lap, or belong to events that a retry will handle again.
     #[inline(always)]
     pub(super) fn unmark<M: Memory>(&mut self, memory: &M, word: usize, end: Sequence) {
         if self.next < self.gap_free_from {
@@ -148,11 +150,13 @@ impl Extent {
 
 /// Handles the events from `place.next` up to the extent's end as a batch without gaps.
 ///
-/// Doesn't advance the stage at the end of the batch. Calls `released` each time the handler has released
-/// part of the batch, with `place.next` just after that part, and with true if the part may contain gaps.
+/// Doesn't advance the stage at the end of the batch. Calls `released` each time the handler releases part of
+/// the batch. In that call, `place.next` is just after the released part, and the flag is true if the part
+/// may contain gaps.
 ///
 /// # Safety
-/// The stage may touch these events, but not those below `place.next` once `released` was called.
+/// The stage must be allowed to access these events. Once `released` has been called, the stage may no longer
+/// access the events below `place.next`.
 #[inline(always)]
 pub(super) unsafe fn batch<M, A, W, X>(
     memory: &M,
@@ -273,8 +277,8 @@ where
     size
 }
 
-/// Handles a range without gaps: in two slices if the ring wraps, and in a new one after each event that is
-/// released or withheld.
+/// Handles a range without gaps. The range is split into two slices if the ring wraps around. A new slice
+/// also starts after each event that is released or withheld.
 ///
 /// # Safety
 /// The stage may touch these events.

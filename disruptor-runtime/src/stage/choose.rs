@@ -1,9 +1,9 @@
 //! Chooses how a stage calls the handler that it is given: as a handler, or as a pointer to one.
 //!
-//! A trait can't make this choice. Closures are handlers, and so are `&mut` references to them, so one type
-//! would have two implementations, and the compiler would report an ambiguity. Method resolution has an order
-//! instead: the compiler tries a type first and then its `Deref` target, and takes the first method whose
-//! bounds hold. [`handler`] returns a value with three such steps.
+//! A trait can't make this choice. Closures are handlers, and so are `&mut` references to closures. One type
+//! would therefore have two implementations, and the compiler would report an ambiguity. Method resolution,
+//! in contrast, has a fixed order: the compiler tries a type and then its `Deref` target, and picks the first
+//! method whose bounds hold. [`handler`] returns a value with a `Deref` chain of three types.
 
 use crate::sync::Cell;
 use std::ops::{Deref, DerefMut};

@@ -25,8 +25,8 @@ pub(crate) struct Options {
     pub(crate) core: Option<usize>,
     pub(crate) batch: Option<usize>,
     pub(crate) name: Option<String>,
-    /// The stage also sees events that upstream stages withhold. Only the stage added by the setting `clear`
-    /// does.
+    /// If true, the stage also sees events that upstream stages withhold. This is true only for the stage
+    /// that the `clear` setting adds.
     pub(crate) sees_withheld: bool,
     /// Set just before the stage starts: the progress words of all upstream stages that may withhold events
     /// from it.
@@ -201,8 +201,8 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     where
         Self: 'a;
 
-    /// Fuses the stage to the one before it on its thread, with `tail` after it. Whatever the stage must wait
-    /// for runs on that thread before it, or the thread's first stage waits for it.
+    /// Fuses the stage to the previous stage on its thread. `tail` runs after this stage. Every upstream of
+    /// this stage must either run earlier on the same thread, or be an upstream of the thread's first stage.
     ///
     /// # Safety
     /// The same as for [`launch`](Self::launch).

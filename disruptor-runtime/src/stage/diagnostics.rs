@@ -1,8 +1,8 @@
 //! Checks of the types in a declaration, with errors that say how to fix them, reported once.
 //!
-//! A check passes a value on as `Out`. If it fails, `Out` stays unknown, so the compiler reports no follow-on
-//! errors. That requires a second impl that applies to no type: with a single impl, the compiler would infer
-//! `Out` from it.
+//! A check returns its input as the type `Out`. If the check fails, `Out` stays unknown, so the compiler
+//! reports no follow-on errors. This needs a second impl that applies to no type, because the compiler would
+//! infer `Out` from a single impl.
 
 use std::hash::Hash;
 
@@ -59,8 +59,9 @@ check! {
 
 /// A handler that is given to a named pipeline.
 ///
-/// It has two impls, so that the compiler checks it here and reports this message. A closure without
-/// parameter types accepts events of only one lifetime, and would otherwise fail later with a lifetime error.
+/// This trait has two impls, so that the compiler checks the handler here and reports this message. A closure
+/// without parameter types accepts events of only one lifetime. Without this check, such a closure would fail
+/// later with a lifetime error.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be given to a stage that handles events of type `{E}`",
     label = "one of its handlers does not handle `{E}`",

@@ -84,9 +84,9 @@ impl<A, W, X, H, F, T> Fused<A, W, X, H, F, T> {
     /// Creates a fused stage that `tail` follows.
     ///
     /// # Safety
-    /// Every stage that this stage must wait for has passed an event before the previous stage on its thread
-    /// has: either it runs on that thread before this stage, or the thread's first stage waits for it,
-    /// directly or indirectly.
+    /// Every upstream of this stage must have passed an event by the time the previous stage on the thread
+    /// has passed it. This holds if the upstream runs earlier on the same thread, or if the thread's first
+    /// stage waits for it, directly or indirectly.
     pub(crate) unsafe fn new(at: At, stage: Stage<A, W, X>, slot: Slot<H>, tail: T) -> Self {
         let waiters = std::marker::PhantomData;
         Self { at, stage, place: Place::default(), over: false, slot, waiters, tail }
@@ -167,7 +167,8 @@ where
                 Err(payload) => self.finish(memory, Err(payload)),
             }
         }
-        // The stage has ended: the stages after it get what it had handled up to then.
+        // This stage has ended. The stages fused after it still receive the events that it handled before it
+        // ended.
         self.tail.follow(memory, self.place.next, true);
     }
 

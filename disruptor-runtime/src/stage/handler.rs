@@ -30,13 +30,13 @@ pub trait Handler<E> {
         let _ = (size, backlog);
     }
 
-    /// Called for each event, in order. `end_of_batch` is true for the last one that was available when the
+    /// Called for each event, in order. `end_of_batch` is true for the last event that was available when the
     /// batch began.
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult;
 
     /// Called after each event that was handled without an error. Return true to release this event and all
-    /// earlier ones: downstream stages and the producer may then use them before the batch ends, and a retry
-    /// doesn't repeat them. See [`Release`](crate::Release).
+    /// earlier events. Downstream stages and the producer may then use the released events before the batch
+    /// ends, and a retry doesn't repeat them. See [`Release`](crate::Release).
     fn releases(&mut self) -> bool {
         false
     }
@@ -51,8 +51,8 @@ pub trait Handler<E> {
     /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Strategies without a timeout never call it. `next`
     /// is the next sequence to handle; everything below it is handled.
     ///
-    /// In a shard, every worker is called when no event has arrived for any worker. Stages that are fused on
-    /// one thread are all called, on the timeout of the first stage.
+    /// In a shard, this is called on every worker when no event has arrived for any worker. If stages are
+    /// fused on one thread, this is called on all of them when the first stage's timeout expires.
     fn on_timeout(&mut self, next: Sequence) {
         let _ = next;
     }
@@ -68,8 +68,8 @@ pub trait Handler<E> {
         Ok(Verdict::of(self.releases(), self.withholds()))
     }
 
-    /// Returns false if the handler never withholds an event. For a closure, the compiler knows that, and
-    /// removes the code for withheld events.
+    /// Returns false if the handler never withholds an event. For a closure, the result is known at compile
+    /// time, so the compiler removes the code for withheld events.
     #[doc(hidden)]
     #[inline(always)]
     fn may_withhold(&self) -> bool {
@@ -120,13 +120,13 @@ pub trait HandlerMut<E> {
         let _ = (size, backlog);
     }
 
-    /// Called for each event, in order. `end_of_batch` is true for the last one that was available when the
+    /// Called for each event, in order. `end_of_batch` is true for the last event that was available when the
     /// batch began.
     fn on_event(&mut self, event: &mut E, sequence: Sequence, end_of_batch: bool) -> HandlerResult;
 
     /// Called after each event that was handled without an error. Return true to release this event and all
-    /// earlier ones: downstream stages and the producer may then use them before the batch ends, and a retry
-    /// doesn't repeat them. See [`Release`](crate::Release).
+    /// earlier events. Downstream stages and the producer may then use the released events before the batch
+    /// ends, and a retry doesn't repeat them. See [`Release`](crate::Release).
     fn releases(&mut self) -> bool {
         false
     }
@@ -141,8 +141,8 @@ pub trait HandlerMut<E> {
     /// [`TimeoutBlocking`](crate::wait::TimeoutBlocking). Strategies without a timeout never call it. `next`
     /// is the next sequence to handle; everything below it is handled.
     ///
-    /// In a shard, every worker is called when no event has arrived for any worker. Stages that are fused on
-    /// one thread are all called, on the timeout of the first stage.
+    /// In a shard, this is called on every worker when no event has arrived for any worker. If stages are
+    /// fused on one thread, this is called on all of them when the first stage's timeout expires.
     fn on_timeout(&mut self, next: Sequence) {
         let _ = next;
     }

@@ -37,7 +37,7 @@ impl<A: Bound, F, G> Bound for Hooked<A, F, G> {
     }
 }
 
-// SAFETY: `apply` keeps its own promise; the hooks get no event.
+// SAFETY: the inner `apply` upholds the contract itself, and the hooks have no access to events.
 unsafe impl<E, A, F, G, R, S> Apply<E> for Hooked<A, F, G>
 where
     A: Apply<E>,
@@ -97,7 +97,7 @@ impl<A: Bound, F> Bound for Timed<A, F> {
     }
 }
 
-// SAFETY: `apply` keeps its own promise; the hook gets no event.
+// SAFETY: the inner `apply` upholds the contract itself, and the hook has no access to events.
 unsafe impl<E, A, F, R> Apply<E> for Timed<A, F>
 where
     A: Apply<E>,

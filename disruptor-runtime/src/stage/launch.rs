@@ -1,5 +1,5 @@
-//! From a declaration to threads: what each stage's thread does, and how all threads start together or not at
-//! all.
+//! Turns a declaration into threads. Defines what each stage's thread does, and ensures that either all
+//! threads start or none does.
 
 use std::marker::PhantomData;
 
@@ -195,7 +195,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         places.add(words[0], Role::Thread(wake), options.sees_withheld);
         let runs = places.runs(&self.memory.cold().control.stage_list, words, away);
         if !runs {
-            // The thread never starts here, but it takes one of the pipeline's cores.
+            // The thread doesn't run in this process, but it is still assigned one of the pipeline's cores.
             self.add(words.to_vec(), options.clone(), String::new(), Box::new(drop));
         }
         runs
@@ -270,7 +270,8 @@ fn place<'a>(
     Ok(tasks)
 }
 
-/// Assigns the setting's cores to the threads of all processes. Returns false if the setting has none.
+/// Assigns the cores from the `cores` setting to the threads of all processes. Returns false if the setting
+/// provides no cores.
 fn share_cores(
     memory: &dyn AnyMemory,
     tasks: &mut [Task<'_>],
@@ -279,8 +280,8 @@ fn share_cores(
 ) -> Result<bool, SpawnError> {
     match cores {
         Cores::Auto => {
-            // The choice depends on the calling thread's core, so the process that makes the ring chooses for
-            // all.
+            // The choice depends on the calling thread's core, so the process that creates the ring chooses
+            // the cores for all processes.
             let notes = Notes::of(memory);
             let noted: Option<Vec<_>> = tasks.iter().map(|task| notes.core(task.words[0])).collect();
             match noted {
@@ -353,12 +354,12 @@ impl<'a> Task<'a> {
     /// threads are placed.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
-        // The stages may have ended in an earlier process, and an end is final. Relaxed: this process holds
-        // their locks, which the earlier process released after storing the end.
+        // The stages may have ended in an earlier process, and an ended stage never restarts. Relaxed: this
+        // process holds the stages' locks, which the earlier process released after it stored the end flag.
         let has_ended = memory.segment().is_some()
             && words.iter().all(|word| memory.words(*word).word.load(Ordering::Relaxed) & END != 0);
         move || {
-            // Marked for as long as the user's code runs here, drops at the end included.
+            // The thread stays marked as long as user code runs on it, including the destructors at the end.
             let own = OwnThread::mark(&*memory, words);
             work(start.ready(stage, number, &placement) && !has_ended);
             own.end();
@@ -415,7 +416,8 @@ impl RunPlan {
     }
 }
 
-/// The rendezvous of the threads before the first event: either all of them are placed, or none begins.
+/// The point at which the threads wait for each other before the first event. No thread begins unless every
+/// thread has applied its affinity and priority.
 #[derive(Debug, Default)]
 pub(crate) struct Start {
     state: Mutex<Gathering>,

@@ -142,8 +142,8 @@ impl Retry {
 }
 
 impl<After> Retry<After> {
-    /// Adds exponential backoff: waits `pause` before the first retry, and twice as long before each
-    /// following one, up to a second or `pause`, whichever is longer.
+    /// Adds exponential backoff. The stage waits for `pause` before the first retry, and doubles the delay
+    /// before each further retry. The maximum delay is one second or `pause`, whichever is longer.
     #[must_use]
     pub fn with_backoff(self, pause: Duration) -> Self {
         Self { pause, doubles: true, ..self }
@@ -242,7 +242,7 @@ mod tests {
         );
     }
 
-    /// Programs written before `Withhold` existed have such a match.
+    /// Programs written before `Withhold` existed match on the three variants only, and must still compile.
     #[test]
     fn withhold_matches_as_a_retry() {
         let name = |decision| match decision {

@@ -1,4 +1,5 @@
-//! Handlers that get whole slices of a batch: at most two without gaps, since the ring wraps.
+//! Handlers that receive a batch as slices. A batch without gaps is one slice, or two if it wraps around the
+//! ring.
 
 use super::apply::{Bound, handler_slot_in};
 use super::outcome::Verdict;

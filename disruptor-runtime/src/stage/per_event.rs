@@ -172,8 +172,8 @@ pub struct Each<K, P, C, const COMMITS: bool> {
     call: C,
 }
 
-/// Takes the function that picks the arguments. Its type is then known before the compiler checks the
-/// handler, so errors name the arguments that the handler doesn't take.
+/// Takes the function that selects the handler's arguments. The compiler then knows that function's type
+/// before it checks the handler, so errors can name the arguments that the handler doesn't accept.
 pub fn project<E, T, P: Fn(*mut E) -> T, const N: usize, const STAGES: usize>(
     ring: Ring<E, N, STAGES>,
     project: P,

@@ -41,7 +41,7 @@ pub(crate) struct Places {
     pub(crate) roles: Vec<(usize, Role)>,
     /// The word of the stage that the setting `clear` has added.
     clear: Option<usize>,
-    /// The words of a thread with stages of this process and of others.
+    /// The words of a thread whose stages are split between this process and other processes.
     split: Vec<usize>,
 }
 
@@ -62,8 +62,8 @@ impl Places {
     /// belong to stages whose handlers mark them as running elsewhere.
     pub(crate) fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
         let names = |word: usize| self.wanted.names(stage_list.name_of(word));
-        // Every process has the handler of `clear`, so that stage runs wherever the other stages of its
-        // thread run, or else with the producer.
+        // Every process has the handler of the `clear` stage. That stage therefore runs in the same process
+        // as the other stages of its thread. If it is alone on its thread, it runs in the producer's process.
         let others = words.iter().filter(|word| Some(**word) != self.clear);
         let here: Vec<_> = others.map(|word| !away.contains(word) && names(*word) != Some(false)).collect();
         let runs = if here.is_empty() {

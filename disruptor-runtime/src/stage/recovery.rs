@@ -17,9 +17,9 @@ use crate::sync::{Ordering, thread};
 
 /// Where a batch continues after an error.
 pub(super) enum Resume {
-    /// After these events. `withheld` says whether downstream stages see them.
+    /// After these events. If `withheld` is true, downstream stages don't see them.
     After { events: Range<Sequence>, withheld: bool },
-    /// At its beginning, or after the part that the handler has released.
+    /// At the beginning of the batch, or after the part that the handler has released.
     Restart,
 }
 

@@ -30,9 +30,9 @@ pub(crate) struct At {
 /// The stage waits for `barrier`. `F` lists the wait strategies of its waiters.
 ///
 /// # Safety
-/// Only this stage uses the word of `at`. The stage has never left this thread since its handler was made.
-/// Whatever `barrier` lets through may be touched as the stage's `apply` does, until the stage's progress
-/// word has passed it.
+/// Only this stage may use the word of `at`. The stage must have stayed on this thread since its handler was
+/// created. Every event that `barrier` lets through must be safe for the stage's `apply` to access, until the
+/// stage's progress word has advanced past that event.
 pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     memory: &M,
     at: At,
@@ -53,7 +53,8 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     // SAFETY: the fused stages stay on this thread, too.
     unsafe { tail.start(memory) };
     if memory.cold().segment.is_some() {
-        // If these stages previously ran in another process, it may have died between two of them.
+        // If these stages previously ran in another process, that process may have died after one stage
+        // handled a batch, but before the next stage did.
         tail.follow(memory, next, true);
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -102,7 +103,8 @@ pub(super) fn end(
     };
     let words = memory.words(at.word);
     if !atomic_batches {
-        // What was handled before the failure counts. `at` is below `next` only if no batch has begun since.
+        // The events that were handled before the failure count as handled. `at` is below `next` only if no
+        // batch has begun since `next` was updated.
         place.next = place.next.max(place.at);
         place.count_withheld(words);
     }
@@ -222,19 +224,20 @@ where
                 &words.counters,
             );
         } else if memory.cold().control.state() == State::Halted {
-            // The barrier doesn't poll again while it has known events left, and these may fill the ring. A
-            // halt must be seen before they are handled.
+            // The barrier doesn't poll again while it still knows of unhandled events, and there may be a
+            // whole ring of them. The stage must check for a halt before it handles those events.
             return Stopped::Halted;
         }
     }
 }
 
-/// Returns the batch size to use if no handler sees batch boundaries. The size is chosen for waiting stages
-/// and for the cache: the next stage finds the events that this core has just handled in a nearby cache, and
-/// several producers' stamps are read shortly before their slots.
+/// Returns the batch size to use if no handler sees batch boundaries. The size is chosen so that downstream
+/// stages don't wait long, and so that caches are used well. The next stage finds the events that this core
+/// has just handled in a nearby cache. With several producers, the stamps are read shortly before their
+/// slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
-    // Of 256 to a whole ring, this was the fastest for rings of 8,192 and 65,536 events of 8 to 32 bytes:
-    // docs/operating/tuning.md.
+    // Batch sizes from 256 to a whole ring were measured. This size was the fastest for rings of 8,192 and
+    // 65,536 slots, with events of 8 to 32 bytes (docs/operating/tuning.md).
     const MAX_EVENTS: usize = 2048;
     const MAX_BYTES: usize = 64 << 10;
     const MIN_EVENTS: usize = 64;

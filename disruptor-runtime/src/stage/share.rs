@@ -11,9 +11,9 @@ use crate::panics::drop_quietly;
 /// Decides which of a shard's workers gets an event.
 ///
 /// # Safety
-/// [`worker`](Self::worker) only reads, and the only part of the event that it reads is the key named in the
-/// shard's declaration. If the workers write any part of the event, it returns the same result to each of
-/// them.
+/// [`worker`](Self::worker) must not write to the event, and may read only the key named in the shard's
+/// declaration. If the workers write any part of the event, `worker` must return the same result in every
+/// worker.
 pub unsafe trait Share<E>: Clone + Send {
     /// Returns the index of this event's worker, which is below `workers`.
     ///
@@ -22,7 +22,7 @@ pub unsafe trait Share<E>: Clone + Send {
     unsafe fn worker(&self, event: *mut E, sequence: Sequence, workers: usize) -> usize;
 }
 
-/// The workers take turns.
+/// The workers get the events round-robin.
 #[derive(Clone, Copy)]
 pub struct InTurn;
 
@@ -76,8 +76,8 @@ where
     Key::pass(ByHash(project))
 }
 
-// SAFETY: passes only the key to its `Hash`. Whatever that returns, workers that only read what is `Sync` may
-// handle the same event.
+// SAFETY: this passes only the key to the key's `Hash` implementation. An inconsistent hash is harmless,
+// because the workers only read `Sync` data and may therefore handle the same event.
 unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> (*const K,) + Clone + Send> Share<E> for ByHash<P> {
     #[inline(always)]
     unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {
@@ -116,8 +116,8 @@ unsafe impl<E: Sync, K: Hash, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEven
     }
 }
 
-/// A type that can be the key of workers that write: its bits are the same for all readers, because reading
-/// them runs no user code.
+/// A type that can be the shard key when the workers write. Every worker gets the same bits from the key,
+/// because reading the bits runs no user code.
 ///
 /// # Safety
 /// [`bits`](Self::bits) depends on the value alone.
@@ -154,9 +154,9 @@ macro_rules! wide_shard_keys {
 
 wide_shard_keys!(u128 i128);
 
-/// Spreads keys evenly over the workers, even keys that count up. Takes the upper bits of the key times 2⁶⁴
-/// divided by the golden ratio (Knuth, The Art of Computer Programming, 6.4), and scales them to the number
-/// of workers.
+/// Spreads keys evenly over the workers, even if the keys are consecutive. This is Fibonacci hashing (Knuth,
+/// The Art of Computer Programming, 6.4): it multiplies the key by 2⁶⁴ divided by the golden ratio, and
+/// scales the upper bits of the product to the number of workers.
 #[inline(always)]
 pub(crate) fn spread(key: u64, workers: usize) -> usize {
     let mixed = key.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -227,7 +227,8 @@ impl<A: Bound, S, const WORKERS: usize> Bound for Worker<A, S, WORKERS> {
     }
 }
 
-// SAFETY: `apply` and `share` keep their own promises, and each event has one worker wherever workers write.
+// SAFETY: `apply` and `share` uphold their own contracts. If the workers write, each event is assigned to
+// exactly one worker.
 unsafe impl<E, A: Apply<E>, S: Share<E>, const WORKERS: usize> Apply<E> for Worker<A, S, WORKERS> {
     const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES;
     const FILTERS: bool = true;

@@ -13,16 +13,18 @@ use crate::prefetch::prefetch_to_read;
 use crate::progress::{self, FLAGS, HALT};
 use crate::wait::{self, Idle, Wait, next_poll};
 
-/// Every fourth poll of a waiting stage is a full one. It also sees what the polled words don't show, such as
-/// an external close. The others are short, so that the stage sees new events as soon as possible.
+/// Every fourth poll of a waiting stage is a full poll. A full poll also detects conditions that the polled
+/// words don't show, such as an external close. The other polls are short, so that the stage sees new events
+/// as soon as possible.
 const FULL_POLL_INTERVAL: u32 = 4;
 
-/// The short polls with which a wait begins. Most waits in a stream end during them. Models have none: after
-/// a thread has yielded, loom no longer shows it the old values that a real full poll can still see.
+/// The number of short polls at the start of a wait. In a busy stream, most waits end during these polls. The
+/// number is 0 in models, because after a thread has yielded, loom no longer shows it the stale values that a
+/// real full poll can still see.
 const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_INTERVAL - 1 };
 
-/// Waits until there are events from `next` on, or until there will be none, and returns the word that says
-/// so.
+/// Waits until the event at `next` is available, or until no more events will arrive. Returns the progress
+/// word that ended the wait.
 #[inline(always)]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
@@ -66,7 +68,8 @@ where
         }
         polls = next_poll(polls);
         if B::FIRST {
-            // The slot's cache line then arrives together with the cursor's, not after it.
+            // With this prefetch, the slot's cache line arrives together with the cursor's cache line, not
+            // after it.
             prefetch_to_read(memory.slot(next as usize).cast());
         }
         let word = barrier.poll(memory, next, most);
@@ -87,7 +90,8 @@ where
     word
 }
 
-/// Polls everything, external ends included. Returns the word if it gives the stage something to do.
+/// Does a full poll, which also detects that the stream was ended from outside. Returns the progress word if
+/// the stage must act on it.
 #[cold]
 #[inline(never)]
 fn poll_slow<M: Memory, B: Barrier<M>>(

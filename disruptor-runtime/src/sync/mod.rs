@@ -1,6 +1,6 @@
-//! The only source of atomics, fences, cells, locks, threads and hints in this crate, so that a model checker
-//! can replace them: what ships is what is checked (`docs/internals/models.md`). A test ensures that no other
-//! module uses the standard library's.
+//! The only source of atomics, fences, cells, locks, threads and hints in this crate. A model checker can
+//! replace them here, so the models check the same code that ships (`docs/internals/models.md`). A test
+//! ensures that no other module uses the standard library's versions.
 //!
 //! | build | module | provides |
 //! |---|---|---|
@@ -8,8 +8,8 @@
 //! | `--cfg disruptor_loom` | `exhaustive` | loom's: every interleaving of a small model, with weak memory |
 //! | `--cfg disruptor_shuttle` | `random` | shuttle's: random interleavings of whole pipelines |
 //!
-//! All three backends use the standard library for [`Arc`], for time, and where [`UnsafeCell`], [`Tally`],
-//! [`Mark`] and [`process`] say so. No model checks these.
+//! All three backends use the standard library for [`Arc`], for time, and for [`UnsafeCell`], [`Tally`],
+//! [`Mark`] and [`process`], whose comments give the reasons. No model checks these items.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -38,9 +38,9 @@ pub(crate) use chosen::{
 
 /// For values that one thread moves out of a shared reference.
 pub(crate) use std::cell::Cell;
-/// The cells of the ring. Batches are slices over several cells, so a checker's cell, which is larger than
-/// its content, doesn't fit. In models the *event* contains such a cell instead, so that every access of a
-/// handler or a producer is checked.
+/// The cells of the ring. A model checker's cell can't be used here, because it is larger than its content,
+/// and batches are slices over several cells. In models, the *event* contains the checker's cell instead, so
+/// that every access by a handler or a producer is checked.
 pub(crate) use std::cell::UnsafeCell;
 /// Hides values from the compiler, which no checker needs to know about.
 pub(crate) use std::hint::black_box;
@@ -49,15 +49,15 @@ pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic::Ordering;
 pub(crate) use std::sync::{Arc, PoisonError, Weak};
 
-/// A count that is only read from outside. Nothing depends on it, so no model has to follow it.
+/// A counter that is read only for monitoring. No logic depends on it, so the models don't track it.
 pub(crate) type Tally = std::sync::atomic::AtomicU64;
 
-/// A mark that a thread leaves and that only this thread recognises. To other threads its value means
-/// nothing.
+/// A value that identifies the thread that stored it. Only that thread recognises the value, and other
+/// threads don't interpret it.
 pub(crate) type Mark = std::sync::atomic::AtomicUsize;
 
-/// Measures the time from each turn to the next. Models have no time, as they must run the same way each
-/// time.
+/// Measures the time between consecutive calls of `turn`. In models it measures nothing, because models must
+/// be deterministic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stopwatch(Option<Instant>);
 
@@ -65,8 +65,8 @@ impl Stopwatch {
     /// No turn yet.
     pub(crate) const NONE: Self = Self(None);
 
-    /// Whether the clock can measure such a short turn. Some clocks take longer than that to read: chipset
-    /// clocks, and clocks that need a system call.
+    /// Whether the clock can measure a turn this short. Reading a chipset clock, or a clock that needs a
+    /// system call, may take longer than the turn itself.
     pub(crate) fn can_measure(turn: Duration) -> bool {
         static CLOCK_READ_TIME: LazyLock<Duration> = LazyLock::new(|| {
             let answers = (0..8).map(|_| Instant::now().elapsed());
@@ -112,8 +112,8 @@ macro_rules! of_thread {
 
 pub(crate) use of_thread;
 
-/// Placed between a store and a load when the code relies on the store becoming visible in time. Models
-/// guarantee no such timing, so there this is a fence; elsewhere it costs nothing.
+/// Call this between a store and a load if the code relies on the store becoming visible in time. Models
+/// guarantee no such timing, so in models this is a fence. In normal builds it costs nothing.
 #[inline(always)]
 pub(crate) fn seen_in_time() {
     if cfg!(any(disruptor_loom, disruptor_shuttle)) {

@@ -9,8 +9,8 @@ pub(crate) use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, 
 pub(crate) use std::sync::{Condvar, Mutex, MutexGuard};
 pub(crate) use std::{hint, thread};
 
-/// Returns the mark of the calling thread. Marks are unique within a process, and never 0. The marks of two
-/// processes collide in one of 2⁴⁰ pairs of processes.
+/// Returns the mark of the calling thread. Marks are unique within a process, and never 0. The probability
+/// that the marks of two processes collide is 1 in 2⁴⁰.
 #[inline]
 pub(crate) fn thread_mark() -> usize {
     std::thread_local! {
@@ -19,7 +19,8 @@ pub(crate) fn thread_mark() -> usize {
     #[cold]
     fn first() -> usize {
         static MARKS: AtomicUsize = AtomicUsize::new(0);
-        /// Keys of hash maps are random in each process. The highest bit stays 0: see `mark_driver`.
+        /// A hash map's random keys differ from process to process, so they serve as the source of
+        /// randomness. The highest bit stays 0 (see `mark_driver`).
         static PROCESS: LazyLock<usize> =
             LazyLock::new(|| (RandomState::new().hash_one(0) >> 24 << 23) as usize);
         // Relaxed: only the number matters.

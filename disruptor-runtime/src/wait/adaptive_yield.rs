@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crate::sync::{Stopwatch, of_thread, thread};
 
-/// How long a yield takes if the core is shared with other yielding threads. A shorter yield has found no
-/// other thread. A longer yield has found a thread that keeps the core, and yielding to it more often gains
-/// nothing.
+/// How long a yield takes if the core is shared with other yielding threads. A shorter yield means that no
+/// other thread was runnable. A longer yield means that another thread kept the core, and yielding to that
+/// thread more often wouldn't help.
 const SHARED_TURN: RangeInclusive<Duration> = Duration::from_micros(2)..=Duration::from_micros(200);
 
 /// A waiter that shares its core yields this many times as often.
 const TIMES_AS_OFTEN: u32 = 16;
 
-// Thread-local, because wait strategies have no field for it, and sharing a core affects everything that runs
-// on the thread.
+// This flag is thread-local because wait strategies have no field for it, and because sharing a core affects
+// everything that runs on the thread.
 of_thread!(SHARES_CORE: bool = false);
 
 /// Yields at every `interval`th consecutive empty poll, and sooner if the last yield showed that other
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn sharing_a_core_yields_more_often_until_the_others_are_gone() {
         assert_eq!(count_yields(Duration::from_micros(6), 0, 3), 1 + 2 * TIMES_AS_OFTEN as usize);
-        // The first of the early yields finds the core free.
+        // The first early yield detects that the core is no longer shared.
         assert_eq!(count_yields(ALONE, 0, 3), 1 + 3);
     }
 

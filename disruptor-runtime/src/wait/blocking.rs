@@ -5,9 +5,9 @@ use crate::sync::hint;
 
 /// Spins for a few polls, then parks until a publisher wakes it.
 ///
-/// It uses no CPU time while idle. A stage that waits for another stage parks in the same way. Publishers,
-/// and the stages that it waits for, pay for a fence on each publication, and for a system call if a waiter
-/// is parked.
+/// This strategy uses no CPU time while idle. A stage parks in the same way whether it waits for the
+/// producers or for another stage. The producers or upstream stages that it waits for execute a fence on each
+/// publication. They also make a system call if a waiter is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Blocking {
     spins: u32,

@@ -5,14 +5,14 @@ use super::{Idle, Wait, adaptive_yield};
 /// Polls again immediately. This gives the lowest latency, but occupies a core and slows down its sibling
 /// hyper-thread ([`SpinHint`](super::SpinHint) slows it less).
 ///
-/// Use it for threads that have a dedicated core. Every 1024th consecutive empty poll yields to another
-/// thread; every 64th does while the core is shared with other threads that spin or yield. With more threads
-/// than cores they take turns, so that none of them stalls.
+/// Use this strategy for threads that have a dedicated core. The thread yields after every 1024 consecutive
+/// empty polls, or after every 64 while it shares its core with other threads that spin or yield. If there
+/// are more threads than cores, the yields ensure that no thread is starved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BusySpin;
 
-/// A poll without a hint takes a few nanoseconds. 1024 of them take about as long as the 256 of `SpinHint`,
-/// and far longer than a yield when no other thread is runnable.
+/// A poll without a spin hint takes a few nanoseconds. 1024 such polls take about as long as 256 polls of
+/// `SpinHint`, and far longer than a yield when no other thread is runnable.
 const POLLS_PER_YIELD: u32 = 1 << 10;
 
 impl Wait for BusySpin {

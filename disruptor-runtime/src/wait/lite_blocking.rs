@@ -1,4 +1,4 @@
-//! A wait strategy that parks, and pays for its own wake-ups.
+//! A wait strategy that parks, and moves the cost of the fence from the publishers to the waiter.
 
 use super::{Idle, Wait};
 use crate::sync::hint;
@@ -6,21 +6,21 @@ use crate::sync::hint;
 /// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. The parking thread, not the
 /// publishers, pays for the memory ordering between its last poll and the next publication.
 ///
-/// With `Blocking`, each publication costs a fence, about ten nanoseconds, even if nobody is parked. Here it
-/// costs one load of a word that hardly ever changes. In return, each park takes one more system call
-/// (`membarrier`, Linux), which also interrupts, for about a microsecond, every core that runs a thread of
-/// this process.
+/// With `Blocking`, each publication costs a fence of about ten nanoseconds, even if no thread is parked.
+/// With this strategy, a publication costs only one load of a word that hardly ever changes. In return, each
+/// park takes one more system call (`membarrier`, Linux). That call also interrupts every core that is
+/// running a thread of this process, for about a microsecond.
 ///
 /// Choose it for streams that are busy most of the time and occasionally idle. Choose `Blocking` if the stage
 /// parks between any two events, or if other cores must not be interrupted. No wake-up is lost. If the OS has
 /// no `membarrier`, this behaves like `Blocking`. If the process enters a sandbox that rejects `membarrier`
 /// after its pipeline has started, the waiter still parks, and also polls every millisecond.
 ///
-/// LMAX's strategy of this name avoids the lock while nobody is parked. `Blocking` also avoids it, and
-/// neither strategy wakes a thread that is already waking up.
+/// LMAX's strategy of this name avoids taking the lock while no thread is parked. In this crate, `Blocking`
+/// avoids the lock too. Neither `Blocking` nor `LiteBlocking` wakes a thread that is already waking up.
 ///
 /// Publishing gets cheaper only if all blocking waiters on the same stage, or on the producers, use this
-/// strategy: a single waiter that uses `Blocking` brings the fence back.
+/// strategy. If even one of those waiters uses `Blocking`, the publisher must execute the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiteBlocking {
     spins: u32,

@@ -11,9 +11,10 @@
 //! | [`TimeoutBlocking`] | no | a wake-up by the kernel | a fence per publication |
 //! | [`PhasedBackoff`] | no, after a while | what its current phase takes | what its last phase costs |
 //!
-//! The default is a [`PhasedBackoff`] that ends in [`Sleeping`]. It wakes up within one 50 µs sleep plus the
-//! kernel's timer slack. A single producer pays only for waking a stage that had no events for 10 ms. With
-//! several producers, each also loads one word per publication.
+//! The default is a [`PhasedBackoff`] whose last phase is [`Sleeping`]. A stage with this strategy wakes up
+//! within one 50 µs sleep plus the kernel's timer slack. The only cost for a single producer is waking a
+//! stage that has had no events for 10 ms. With several producers, each producer also loads one word per
+//! publication.
 //!
 //! `docs/library/waits.md` has the measurements and the program that produces them.
 
@@ -71,8 +72,8 @@ pub enum Idle {
 /// Decides how a stage, a producer or a poller waits.
 ///
 /// An implementation doesn't have to handle shutdown, but [`idle`](Self::idle) must return. Between two
-/// calls, the loop reads the words that also carry ends, failures and halts, and a stage checks for an
-/// external close at least before every fourth call.
+/// calls, the caller reads the progress words, which also signal the end of the stream, failures and halts. A
+/// stage also checks for an external close at least once every four calls.
 ///
 /// If `idle` panics while one of several producers waits, the producer keeps its claim, because later claims
 /// depend on it. The panic propagates once there is room, or once the pipeline has ended.
@@ -121,7 +122,7 @@ pub trait Wait: Send + 'static {
     #[doc(hidden)]
     const DOZES: bool = false;
 
-    /// True for [`Sleeping`] alone, which may be the last phase of a backoff that dozes.
+    /// True only for [`Sleeping`]. A backoff whose last phase is `Sleeping` dozes.
     #[doc(hidden)]
     const ONLY_SLEEPS: bool = false;
 
@@ -139,27 +140,29 @@ pub trait Wait: Send + 'static {
     /// Returns false if the stage must never rest (delay briefly) to let events accumulate.
     ///
     /// A stage that handles events about as fast as they arrive polls after every few events. Each poll takes
-    /// the polled word's cache line away from its writer, so both threads run in lockstep, at the pace of
-    /// that line. In a stream of more than 20 M events/s, or 5 M with events of 32 bytes or more, a stage
-    /// therefore tests whether the stream gets faster if it rests for 2 µs after small batches. A small batch
-    /// has 4 to 511 events, was found by the first poll, and left no events waiting. The stage keeps resting
-    /// as long as that makes the stream at least 1.5 times as fast.
+    /// the polled word's cache line away from the writing thread. Both threads then run in lockstep, limited
+    /// by the transfers of that cache line. In a dense stream, a stage therefore tests whether throughput
+    /// rises if it pauses for 2 µs after small batches. A stream is dense above 20 M events/s, or above 5 M
+    /// events/s for events of 32 bytes or more. A batch is small if it has 4 to 511 events, was found by the
+    /// first poll, and left no events waiting. The stage keeps pausing as long as the pauses make the stream
+    /// at least 1.5 times as fast.
     ///
-    /// With several producers, each waits for the stage's cache lines at each event. A stage that reads
-    /// directly from them tests rests from 1 M events/s on, and after any batch of up to 511 events.
+    /// With several producers, each producer has to fetch cache lines back from the stage for every event. A
+    /// stage that reads directly from those producers therefore tests pauses at rates from 1 M events/s
+    /// upwards, and after any batch of up to 511 events.
     ///
-    /// A trial takes about 0.2 ms. The stage repeats it every 10 ms while rests pay off, and otherwise less
-    /// and less often, down to once a second. A rest doesn't call [`idle`](Self::idle). The stage calls this
-    /// method once, when it starts.
+    /// A trial takes about 0.2 ms. The stage repeats the trial every 10 ms while pauses pay off. Otherwise
+    /// the interval between trials grows to a maximum of one second. A pause doesn't call
+    /// [`idle`](Self::idle). The stage calls this method once, when it starts.
     fn gathers(&self) -> bool {
         true
     }
 
     /// Returns true if this waiter yields its core to other threads before it sleeps or parks.
     ///
-    /// If so, a stage that lets events accumulate also yields: at the beginning of each rest, and once after
-    /// a batch of up to 511 events that follows a larger batch, which happens when threads share a core. The
-    /// stage calls this method once, when it starts.
+    /// If this returns true, a stage that lets events accumulate also yields at the beginning of each rest.
+    /// The stage also yields once when a batch of up to 511 events follows a larger batch, a pattern that
+    /// occurs when threads share a core. The stage calls this method once, when it starts.
     fn gives_way(&self) -> bool {
         false
     }
@@ -174,8 +177,8 @@ pub trait Wait: Send + 'static {
     }
 }
 
-/// Returns the number of the next poll. After the last number it goes back by a power of two, so that a wait
-/// that acts on every 2ⁿth poll keeps its rhythm.
+/// Returns the number of the next poll. On overflow the number drops by a power of two, so that a strategy
+/// that acts on every 2ⁿth poll keeps the same interval.
 #[inline]
 pub(crate) fn next_poll(polls: u32) -> u32 {
     polls.checked_add(1).unwrap_or(1 << 31)

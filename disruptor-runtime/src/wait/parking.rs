@@ -10,8 +10,9 @@ use crate::memory::Memory;
 use crate::publication::Publication;
 use crate::sync::thread;
 
-/// Parks as `wait` has asked: until `barrier` lets more than `next` through, `limit` has passed, or `over`
-/// returns true. The thread that makes `over` true must also wake all waiters.
+/// Parks as the strategy `wait` has requested. Returns when `barrier` has advanced beyond `next`, when
+/// `limit` has expired, or when `over` returns true. The thread that makes `over` true must also wake all
+/// waiters.
 ///
 /// Returns true if an event is in flight that may not be published yet. The waiter must then restart its
 /// wait, so that it doesn't park again immediately.

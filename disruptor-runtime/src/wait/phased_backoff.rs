@@ -9,11 +9,11 @@ use crate::sync::{hint, thread};
 /// Spins, then yields, then falls back to its last phase. With [`Sleeping`] as the last phase it is a
 /// pipeline's default.
 ///
-/// With that last phase, it parks once no event has arrived for 100 sleeps, about 10 ms. An idle stage then
-/// costs next to nothing, and wakes up faster than from a sleep. In return, the first event after such an
-/// idle period pays for the wake-up. Until then a single producer pays nothing; with several producers, each
-/// loads one word per publication, without a fence. [`Sleeping`] alone never parks, and costs the producers
-/// nothing.
+/// With `Sleeping` as the last phase, the stage parks once no event has arrived for 100 sleeps, which take
+/// about 10 ms. An idle stage then uses almost no CPU time, and wakes up faster than from a sleep. In return,
+/// the producer must wake the stage when it publishes the first event after such an idle period. At other
+/// times this strategy costs a single producer nothing. With several producers, each producer loads one word
+/// per publication, without a fence. [`Sleeping`] on its own never parks, and costs the producers nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PhasedBackoff<Last = Sleeping> {
     spins: u32,
@@ -24,9 +24,10 @@ pub struct PhasedBackoff<Last = Sleeping> {
 /// The number of sleeps, each followed by a poll, before it parks.
 const PAUSES: u32 = 100;
 
-/// The maximum duration of one park. Publishers wake the waiter, but they may miss it if they claimed their
-/// event before it parked and take a long time to write it. So it parks for [`FIRST_DOZE`] at first, and
-/// doubles the duration each time: such an event is delayed by no more than the time it took to write.
+/// The maximum duration of one park. Publishers normally wake the waiter. But a publisher may miss the waiter
+/// if it claimed its slot before the waiter parked, and then takes a long time to write the event. The waiter
+/// therefore first parks for [`FIRST_DOZE`], and doubles the duration each time. Such an event is then
+/// delayed by no more than the time it took to write.
 const MAX_DOZE: Duration = Duration::from_millis(100);
 const FIRST_DOZE: Duration = Duration::from_micros(50);
 
@@ -78,7 +79,8 @@ impl<Last: Wait> Wait for PhasedBackoff<Last> {
         {
             Idle::Park(Some((FIRST_DOZE * (1 << dozes.min(16))).min(MAX_DOZE)))
         } else {
-            // Not counted from 0: the first polls of the last phase would only repeat the phases before it.
+            // The poll count isn't reset to 0, because the last strategy's own first polls would only repeat
+            // the spinning and yielding.
             self.last.idle(polls)
         }
     }

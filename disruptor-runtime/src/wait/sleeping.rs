@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::{Idle, Wait};
 use crate::sync::{hint, thread};
 
-/// Spins, then yields, then sleeps between polls: hardly any load while idle, and no cost for publishers.
+/// Spins, then yields, then sleeps between polls. This strategy uses very little CPU time while idle, and
+/// costs publishers nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sleeping {
     pause: Duration,

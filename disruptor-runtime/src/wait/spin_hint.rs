@@ -9,8 +9,8 @@ use crate::sync::hint;
 /// return, it leaves the core's execution units and power budget to the sibling hyper-thread, and causes less
 /// traffic on the word's cache line.
 ///
-/// Use it for threads that have a dedicated core. Every 256th consecutive empty poll yields to another
-/// thread; every 16th does while the core is shared with other threads that spin or yield.
+/// Use this strategy for threads that have a dedicated core. The thread yields after every 256 consecutive
+/// empty polls, or after every 16 while it shares its core with other threads that spin or yield.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpinHint;
 

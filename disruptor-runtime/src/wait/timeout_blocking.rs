@@ -93,7 +93,8 @@ mod tests {
         assert_eq!(wait.idle(6), Idle::Timeout);
     }
 
-    /// This also holds if another wait has handled the first polls, so that this one never sees number 0.
+    /// The limit also restarts if another strategy has handled the first polls, so that this strategy never
+    /// sees poll number 0.
     #[test]
     fn limit_restarts_with_each_idle_time() {
         let limit = Duration::from_millis(20);

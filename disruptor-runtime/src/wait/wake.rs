@@ -3,7 +3,8 @@
 use super::Wait;
 use crate::signal::Waiting;
 
-/// How to wake the waiters at a signal. Each kind includes those before it.
+/// How to wake the waiters at a signal. Each variant also works for the waiters of the variants listed before
+/// it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -24,8 +25,8 @@ impl Wake {
         if self as u8 > other as u8 { self } else { other }
     }
 
-    /// Calls `wake` if waiters may be parked at the signal with this shared part. Most often there are none,
-    /// and nothing else of the signal is needed.
+    /// Calls `wake` if waiters may be parked at the signal with this shared part. Usually no waiter is
+    /// parked, and the rest of the signal isn't accessed.
     #[inline(always)]
     pub(crate) fn call(self, waiting: &Waiting, wake: impl FnOnce()) {
         let has_waiters = match self {

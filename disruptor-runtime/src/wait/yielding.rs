@@ -5,8 +5,8 @@ use crate::sync::{hint, thread};
 
 /// Yields to other threads before each poll, optionally after a few polls of spinning.
 ///
-/// Good when threads outnumber cores, and for throughput: while a stage yields, events accumulate for its
-/// next batch, and the writer of the polled word keeps the word's cache line.
+/// Use this strategy when there are more threads than cores, or for throughput. While a stage yields, events
+/// accumulate for its next batch, and the writer of the polled word keeps the word's cache line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Yielding {
     spins: u32,
@@ -21,8 +21,9 @@ impl Yielding {
 }
 
 impl Default for Yielding {
-    /// Doesn't spin. LMAX's strategy of this name spins for 100 polls first. Of 0, 3, 10, 30 and 100 spins,
-    /// 100 was the slowest for three stages in a row on two cores, and 0 the fastest.
+    /// The default doesn't spin, whereas LMAX's strategy of this name spins for 100 polls first. We measured
+    /// 0, 3, 10, 30 and 100 spins with a chain of three stages on two cores. 0 spins were the fastest, and
+    /// 100 the slowest.
     fn default() -> Self {
         Self::after(0)
     }

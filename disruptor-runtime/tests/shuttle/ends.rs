@@ -54,15 +54,15 @@ fn a_failure_ends_all_stages_and_producers() {
         assert!(refused.failure().is_some(), "{refused}");
         let (mut handlers, ended) = running.finish();
         assert_eq!(ended.expect_err("it failed").stage(), "fails");
-        // Stages before the failure handle everything that was granted.
+        // Stages upstream of the failed stage handle every event whose claim was granted.
         assert!(handlers.take::<Recorder>("before").expect("it is there").0.len() as u64 <= own + theirs);
         // Downstream stages end before the event that failed.
         assert!(handlers.take::<Recorder>("behind").expect("it is there").0.len() <= 3);
     });
 }
 
-/// Limits the events of a producer that another thread must stop, because a scheduler may never run that
-/// thread in time.
+/// The maximum number of events for a producer that another thread must stop. The limit is needed because the
+/// scheduler may not run the stopping thread in time.
 const AT_MOST: u64 = 12;
 
 /// Publishes up to `AT_MOST` events. Returns their number, and whether a halt or this limit stopped the

@@ -1,5 +1,5 @@
-//! Runs a test in many interleavings of its threads, each determined by a seed: known seeds first, then new
-//! ones.
+//! Runs a test in many interleavings of its threads. Each interleaving is determined by a seed. Known seeds
+//! are tried first, then new seeds.
 
 use std::env;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 /// Seeds that have revealed a defect, each with its test and its scheduler, `random` or `pct`.
 const KNOWN: &str = include_str!("seeds.txt");
 
-/// The number of PCT schedules for each seed. PCT uses the first to measure the length of a run.
+/// The number of PCT schedules for each seed. PCT uses the first schedule to measure the length of a run.
 const OF_ONE_SEED: usize = 20;
 
 /// The number of preemptions in each PCT schedule.

@@ -8,7 +8,7 @@ use super::{Event, Recorder, check_complete, parks};
 
 const EACH: u64 = 5;
 
-/// Publishes events one by one, and two together in the middle.
+/// Publishes events one by one, except for one batch of two in the middle.
 macro_rules! feed {
     ($producer:expr, $number:expr) => {{
         let (mut producer, of) = ($producer, $number);

@@ -14,7 +14,8 @@ mod flows;
 
 use disruptor_runtime::wait::Blocking;
 
-/// An event with its producer, its number there, and a field for a stage to write.
+/// An event that records its producer and its index among that producer's events. It also has a field for a
+/// stage to write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Event {
     producer: u64,
@@ -37,7 +38,8 @@ impl disruptor_runtime::Handler<Event> for Recorder {
     }
 }
 
-/// Asserts that `seen` has `each` events of every producer, once and in order, and doubled if `doubled`.
+/// Asserts that `seen` contains `each` events from every producer, exactly once and in order. If `doubled` is
+/// true, also asserts that a stage has doubled each event's number.
 fn check_complete(seen: &[Event], producers: u64, each: u64, doubled: bool) {
     for producer in 0..producers {
         let of_it: Vec<_> = seen.iter().filter(|event| event.producer == producer).collect();

@@ -66,7 +66,7 @@ unsafe impl Memory for Counted {
     }
 }
 
-/// Lets one more event through at each poll, and then ends.
+/// A barrier that lets one more event through at each poll, and finally reports the end of the stream.
 #[derive(Clone)]
 struct Steps {
     last: Sequence,
@@ -84,8 +84,8 @@ impl Barrier<Counted> for Steps {
     fn signals(&self, _: &Counted, _: Sequence, _: &mut Visit<'_>) {}
 }
 
-/// Runs a stage with this word and wait after `barrier` until it ends, and returns the number of events that
-/// it has handled.
+/// Runs a stage that waits for `barrier`, with this word and wait strategy, until the stage ends. Returns the
+/// number of events that the stage has handled.
 pub(super) fn handled(memory: &Counted, word: usize, wait: impl Wait, barrier: impl Barrier<Counted>) -> i64 {
     let mut count = 0;
     let handle = |_: &i64, _: Sequence, _: bool| count += 1;
@@ -96,10 +96,10 @@ pub(super) fn handled(memory: &Counted, word: usize, wait: impl Wait, barrier: i
     count
 }
 
-/// A defect of LMAX and badbatch: downstream stages repeat the slot-by-slot search for what several producers
-/// have published.
+/// Guards against a defect of LMAX and badbatch. With several producers, their downstream stages repeat the
+/// slot-by-slot search for published events.
 ///
-/// With the defect, the stages after the first read the producers' words.
+/// If this crate had that defect, downstream stages would read the producers' words.
 #[test]
 fn only_first_stages_read_what_several_producers_have_published() {
     let memory = Counted::new();
@@ -117,10 +117,11 @@ fn only_first_stages_read_what_several_producers_have_published() {
     assert_eq!(memory.counts().0, heads, "and no other stage has");
 }
 
-/// A defect of badbatch: six loads of flags per batch, while there are events.
+/// Guards against a defect of badbatch, which loads flags six times per batch while events are flowing.
 ///
-/// With the defect, the loop reads the pipeline's state with each batch. (A batch that leaves known events
-/// reads it once, as a halt must be seen before the rest is handled.)
+/// If this crate had that defect, the loop would read the pipeline's state for each batch. (The loop does
+/// read the state once after a batch that leaves known events unhandled, because it must see a halt before it
+/// handles the rest.)
 #[test]
 fn no_flag_is_read_while_events_flow() {
     let memory = Counted::new();

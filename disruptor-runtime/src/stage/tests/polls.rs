@@ -10,7 +10,8 @@ use crate::memory::Memory;
 use crate::progress::END;
 use crate::wait::{BusySpin, Idle, Wait};
 
-/// Has one event, which only the last of `full_polls` full polls finds, and then ends.
+/// A barrier with one event. Only the last of `full_polls` full polls finds the event, and then the stream
+/// ends.
 #[derive(Clone)]
 struct Unseen {
     full_polls: usize,
@@ -39,7 +40,8 @@ impl Wait for Answers {
     }
 }
 
-/// Returns how often a wait strategy with this result was called before the last of `full_polls` full polls.
+/// Uses a wait strategy that always returns `answer`. Returns how often the strategy was called before the
+/// last of `full_polls` full polls.
 fn calls(full_polls: usize, answer: Idle) -> u64 {
     let memory = Counted::new();
     assert_eq!(handled(&memory, 0, Answers(answer), Unseen { full_polls }), 1);
@@ -57,7 +59,7 @@ fn waiting_stage_polls_fully_after_parking_and_after_a_timeout() {
     assert_eq!(calls(10, Idle::Park(Some(Duration::ZERO))), 10);
 }
 
-/// Halts the pipeline while the stage waits, and has an event at the same time.
+/// A barrier that halts the pipeline while the stage is waiting, and reports an event at the same time.
 #[derive(Clone)]
 struct Halted {
     polled: bool,

@@ -12,14 +12,15 @@ use crate::sync::PRETENDED_TURN;
 use crate::wait::restless::Restless;
 use crate::wait::{BusySpin, PhasedBackoff, Wait};
 
-/// The first of these turns of 32 batches isn't timed. The second begins a trial of six turns, every second
-/// of which has rests.
+/// The number of turns, each of 32 batches. The first turn isn't timed. The second turn starts a trial of six
+/// turns, which alternate between running without and with rests.
 const TURNS: i64 = 8;
 const BATCHES: i64 = 32 * TURNS;
 const RESTS: u64 = 32 * 3;
 
-/// Lets `BATCHES` batches of this size through, and then ends. The stage's first poll finds them if
-/// `at_once`, and otherwise the next one does. With `FIRST`, the barrier stands for the producers' stamps.
+/// A barrier that lets `BATCHES` batches of this size through, and then ends the stream. If `at_once` is
+/// true, the stage finds each batch on its first poll, and otherwise on its second. With `FIRST`, the barrier
+/// simulates the producers' stamps.
 #[derive(Clone)]
 struct Batches<const FIRST: bool> {
     size: i64,
@@ -46,8 +47,8 @@ impl<const FIRST: bool> Barrier<Counted> for Batches<FIRST> {
     fn signals(&self, _: &Counted, _: Sequence, _: &mut Visit<'_>) {}
 }
 
-/// Returns how often a stage with this wait rests, if it gets these batches and each turn of them takes
-/// `turn`.
+/// Returns how often a stage with this wait strategy rests while it handles these batches. `turn` is the
+/// simulated duration of each turn.
 fn rests<const FIRST: bool>(turn: Duration, wait: impl Wait, batches: &Batches<FIRST>) -> u64 {
     let memory = Counted::new();
     PRETENDED_TURN.set(Some(turn));
@@ -77,13 +78,15 @@ fn stage_never_rests_if_its_wait_forbids_it() {
 #[test]
 fn stage_does_not_rest_after_a_batch_that_it_waited_for_or_that_fills_the_ring() {
     assert_eq!(rests(DENSE, BusySpin, &Batches::<false> { size: 4, at_once: false }), 0);
-    // A batch of a whole ring, or of all that the stage takes at a time, may have left more events waiting.
+    // If a batch is as large as the ring or as the stage's batch limit, more events may be waiting, so the
+    // stage doesn't rest.
     assert_eq!(rests(DENSE, BusySpin, &Batches::<false> { size: 8, at_once: true }), 0);
 }
 
 #[test]
 fn stage_after_several_producers_rests_even_after_single_events_that_it_waited_for() {
-    // 2 M events/s, the rate of a producer that waits for the stage's lines each time.
+    // 2 M events/s, which is the rate of a producer that has to fetch cache lines back from the stage for
+    // every event.
     let turn = Duration::from_micros(16);
     assert_eq!(rests(turn, BusySpin, &Batches::<true> { size: 1, at_once: false }), RESTS);
     assert_eq!(rests(turn, BusySpin, &Batches::<false> { size: 1, at_once: false }), 0);
