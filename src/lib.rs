@@ -42,12 +42,12 @@ pub use disruptor_runtime::*;
 /// same name, which is called with `(&event, sequence, end_of_batch)`.
 #[doc = include_str!("settings.md")]
 ///
-/// The expression is a [`Pipeline`]: start it with [`run`](Pipeline::run) or [`spawn`](Pipeline::spawn). With
-/// `pub struct Orders;` in front it declares a type instead. The guide (`docs/library/pipelines.md`) has
-/// examples, `docs/reference/language.md` is the reference, and `docs/reference/compile-errors.md` has every
-/// error.
-// A declarative macro that wraps the procedural one, because only this crate knows its own path, whatever a
-// user renames it to.
+/// The macro evaluates to a [`Pipeline`], which you start with [`run`](Pipeline::run) or
+/// [`spawn`](Pipeline::spawn). If the declaration begins with `pub struct Orders;`, the macro declares a type
+/// instead. The guide (`docs/library/pipelines.md`) has examples, `docs/reference/language.md` is the
+/// reference, and `docs/reference/compile-errors.md` lists every error.
+// A declarative macro that wraps the procedural macro. The wrapper passes in this crate's path, which stays
+// correct even if a user renames the crate.
 #[macro_export]
 macro_rules! disruptor {
     ($($declaration:tt)*) => {

@@ -12,18 +12,18 @@ use quote::{quote, quote_spanned};
 /// Declares a pipeline. The input is `unsafe [path of disruptor-pipeline] declaration`, and the expansion
 /// trusts that this path leads to the runtime.
 ///
-/// The `disruptor!` macro inserts the path of its own crate. So a program can rename the crate, and other
-/// macros can contain declarations.
+/// The `disruptor!` macro inserts the path of its own crate. This lets a program rename the crate, and lets
+/// other macros contain declarations.
 ///
-/// The result calls [`expand`] or, in an editor, [`expand_for_editor`]. rust-analyzer sets the configuration
-/// option `rust_analyzer` only for the packages that a user works on. The choice must therefore be made in
-/// the user's code: this library is the build that cargo made for rustc, and can't tell who calls it.
+/// The generated code calls [`expand`] or, in an editor, [`expand_for_editor`]. The choice has to be made in
+/// the user's crate, because rust-analyzer sets `cfg(rust_analyzer)` only for the packages that the user is
+/// editing. This library is always the build that cargo made for rustc, so it can't detect an editor itself.
 #[proc_macro]
 pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     with_crate_path(input, |crate_path, input| {
-        // The `cfg` selects between two macros rather than two calls, because an editor greys out code that
-        // it doesn't compile. The `allow` covers none of the user's code. These aren't imports, because rustc
-        // expands imported macros later, and would report the errors of several declarations in reverse
+        // The `cfg` selects between two macros rather than two calls, because an editor greys out inactive
+        // code. The `allow` doesn't apply to any of the user's code. The macros aren't imported, because
+        // rustc expands imported macros later, and would report the errors of several declarations in reverse
         // order.
         let expansion = quote! {
             #[allow(unexpected_cfgs)]

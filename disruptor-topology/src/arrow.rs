@@ -43,8 +43,7 @@ impl<N, C> Unit<N, C> {
 }
 
 impl<N, C> Seq<N, C> {
-    /// Calls `see` for every step, in the order in which they are written. A group comes before the steps
-    /// inside it.
+    /// Calls `see` for every step, in source order. A group is visited before the steps inside it.
     pub fn visit<'a>(&'a self, see: &mut dyn FnMut(&'a Step<N, C>)) {
         for step in &self.steps {
             see(step);
@@ -111,8 +110,8 @@ impl<N, C> Step<N, C> {
 impl<N: Clone, C> Seq<N, C> {
     /// Returns the arrows: one from every exit of a step to every entry of the next step.
     ///
-    /// A group has the entries and exits of all its branches. `a + b` counts as `a -> b`: its entry is `a`,
-    /// and its exit is `b`. An arrow that is written twice appears twice.
+    /// A group's entries and exits are those of all its branches. `a + b` is treated as `a -> b`, so its
+    /// entry is `a` and its exit is `b`. An arrow that is written twice is returned twice.
     #[must_use]
     pub fn edges(&self) -> Vec<(N, N)> {
         let mut edges = Vec::new();

@@ -14,8 +14,8 @@ pub enum Producers {
 pub struct StageRow {
     /// The stage's name.
     pub name: &'static str,
-    /// The stages that it waits on, as indices into [`Topology::stages`]. An empty list means that it waits
-    /// on the producer.
+    /// The stages that this stage waits on, as indices into [`Topology::stages`]. If the list is empty, the
+    /// stage waits on the producer.
     pub after: &'static [usize],
     /// Whether it gates the producer. This is true for every stage that no other stage follows.
     pub gates: bool,
@@ -25,8 +25,8 @@ pub struct StageRow {
     pub workers: usize,
 }
 
-/// The stages of a declared pipeline, in a constant that can be drawn. A pipeline has one only if its checks
-/// passed.
+/// The stages of a declared pipeline, as a constant that can be drawn as a diagram. A pipeline has this
+/// constant only if it passed the checks.
 ///
 /// ```
 /// use disruptor_topology::{Producers, StageRow, Topology};
@@ -62,8 +62,8 @@ impl Topology {
         self.stages.iter().map(|stage| stage.workers).sum()
     }
 
-    /// Returns the index of the stage that this thread runs. Threads are numbered in the order of the stages,
-    /// and a shard has one for each worker.
+    /// Returns the index of the stage that this thread runs. Threads are numbered in stage order, and a shard
+    /// has one thread per worker.
     ///
     /// # Panics
     /// If there is no thread with this number; see [`threads`](Self::threads).

@@ -13,9 +13,10 @@ pub const MAX_STAGES: usize = 64;
 
 /// Checks a graph against every rule, and works out its [`Plan`].
 ///
-/// The same graph always gives the same findings in the same order. One error does not hide another, except
-/// where the second finding would only repeat the first: conflicts are reported only between stages that are
-/// in a chain, and cycles and conflicts between stages only for up to [`MAX_STAGES`] stages.
+/// The same graph always produces the same findings in the same order. One error does not hide another error,
+/// unless the second would only repeat the first. For example, conflicts are reported only between stages
+/// that are in a chain. Cycles and conflicts between stages are checked only for graphs of up to
+/// [`MAX_STAGES`] stages.
 ///
 /// # Errors
 /// Returns all findings, if there are any.

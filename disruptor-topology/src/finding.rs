@@ -118,8 +118,8 @@ pub struct Finding {
     pub text: String,
     /// The fix: what to write instead.
     pub help: String,
-    /// The parts that it concerns. The first is the location to underline. The list is empty only if there is
-    /// nothing to point at.
+    /// The items that the finding refers to. The first item is the location to underline. The list is empty
+    /// only if there is no relevant location.
     pub concerns: Vec<Concern>,
 }
 

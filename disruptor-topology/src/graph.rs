@@ -8,8 +8,8 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         ///
-        /// Ids count up from 0 in the order in which things are added to a [`Graph`]. They mean nothing in
-        /// another graph.
+        /// Ids are assigned from 0, in the order in which items are added to a [`Graph`]. An id is
+        /// meaningless in any other graph.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub(crate) usize);
 

@@ -5,8 +5,8 @@
 //! macro and the builder share its checks and drawings. The macro maps the ids to source locations, and the
 //! builder maps them to names.
 //!
-//! - A [`Plan`] says which stages wait on which, and which hold back the producer. It has the fewest waits
-//!   that imply the declared order.
+//! - A [`Plan`] lists each stage's upstream stages, and the stages that gate the producer. It uses the fewest
+//!   dependencies that still imply the declared order.
 //! - Two stages may not access the same field at the same time if one of them writes it.
 //! - [`check()`] finds every error, not only the first, and says what to write instead.
 //!

@@ -43,7 +43,7 @@ impl Plan {
         })
     }
 
-    /// Returns all stages, each after those that it waits on. Where there is a choice, the smallest id comes
+    /// Returns all stages in topological order. If several stages could come next, the smallest id comes
     /// first.
     #[must_use]
     pub fn order(&self) -> &[StageId] {
@@ -96,7 +96,7 @@ impl Plan {
         self.readers.whole.has(stage.0) && self.meets(stage, self.readers.any)
     }
 
-    /// Whether the stage's list reads this field while another stage may read it too, by itself or as part of
+    /// Whether the stage reads this field while another stage may read it too, either directly or as part of
     /// the whole event. The field's type must then be `Sync`.
     #[must_use]
     pub fn field_shared(&self, stage: StageId, field: &str) -> bool {

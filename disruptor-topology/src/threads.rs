@@ -11,18 +11,18 @@ pub struct Fusing {
     /// Per stage: the number of threads if the stage is a shard, which never shares a thread, and otherwise
     /// 0.
     pub workers: Vec<usize>,
-    /// Per stage: whether it must be the first on its thread, because it has an option for the whole thread,
-    /// such as a core.
+    /// For each stage, whether it must be the first stage on its thread. That is the case if it has a
+    /// thread-wide option, such as a CPU core.
     pub leads: Vec<bool>,
 }
 
 /// Fuses stages until they need at most `most` threads. Returns the stages of each thread, in the order in
 /// which the thread runs them.
 ///
-/// A thread runs its stages one after the other on each batch, and waits only for what its first stage waits
-/// for. So a stage can join a thread only if each stage that it waits on is earlier on that thread, or is
-/// upstream of the thread's first stage anyway. Two threads must never wait on each other, directly or
-/// indirectly.
+/// A thread runs its stages one after the other on each batch, and waits only for the upstream stages of its
+/// first stage. A stage can therefore join a thread only if each of its own upstream stages either runs
+/// earlier on that thread, or is upstream of the thread's first stage. Two threads must never wait on each
+/// other, directly or indirectly.
 ///
 /// The search first fuses consecutive stages that have no parallel stage, which costs no parallelism. Next it
 /// fuses a stage with the stage that it waits on, and finally stages that run in parallel. It breaks ties by
@@ -41,12 +41,13 @@ pub fn fuse(plan: &Plan, fusing: &Fusing, most: usize) -> Result<Vec<Vec<StageId
     search.run(threads).ok_or(search.fewest)
 }
 
-/// The number of states after which the search gives up. It gets that far only if `most` is impossible or
-/// nearly so: in most graphs the first attempt leads to a single thread.
+/// The maximum number of states that the search visits. The limit is reached only if `most` threads are
+/// impossible or barely possible. In most graphs, the first attempt can already fuse all stages into one
+/// thread.
 const MAX_STATES: usize = 1_000;
 
-/// Inserts an item into a sorted list. The lists are short. The standard library's sorts take long to
-/// compile, and every user of the macro would wait for them.
+/// Inserts an item into a short, sorted list. This avoids the standard library's sorts, which would add
+/// compile time for every user of the macro.
 fn insert<T: PartialOrd>(sorted: &mut Vec<T>, item: T) {
     let place = sorted.partition_point(|known| *known < item);
     sorted.insert(place, item);
@@ -95,8 +96,8 @@ impl Search<'_> {
         let mut steps = Vec::new();
         for (first, front) in threads.iter().enumerate() {
             for (second, back) in threads.iter().enumerate() {
-                // No other thread needs to run between the two: `back` waits only on stages that are on
-                // `front`, or that the first stage of `front` comes after.
+                // No other thread needs to run between `front` and `back`. `back` waits only on stages that
+                // are on `front`, or that are upstream of the first stage of `front`.
                 if first != second && !before.has(second, first) && self.can_follow(front, back) {
                     let loss = loss(self.plan, front, back);
                     insert(&mut steps, (loss, front.len() + back.len(), first, second));
@@ -111,7 +112,7 @@ impl Search<'_> {
     }
 
     /// Whether `back` can run after `front` on one thread. Each stage that `back` waits on must be on that
-    /// thread, or come before the first stage of `front`.
+    /// thread, or be upstream of the first stage of `front`.
     fn can_follow(&self, front: &[StageId], back: &[StageId]) -> bool {
         let is_shard = |stage: StageId| self.fusing.workers[stage.index()] != 0;
         let head = front[0];
@@ -224,8 +225,8 @@ mod tests {
         threads(body, most, |_, _| {})
     }
 
-    /// Runs the threads as the runtime would. A thread continues when all stages that its first stage waits
-    /// on are done. Every stage must get its turn, after those that it waits on.
+    /// Simulates how the runtime runs the threads. A thread proceeds when all upstream stages of its first
+    /// stage are done. Every stage must run, and only after its upstream stages.
     fn sound(plan: &Plan, threads: &[Vec<StageId>]) {
         let mut through: Vec<StageId> = vec![];
         let mut left: Vec<_> = threads.to_vec();

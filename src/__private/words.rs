@@ -1,8 +1,8 @@
 //! The words of `disruptor!`, with their documentation, for editors.
 //!
-//! In an editor, the macro's expansion refers to these items wherever the words are written, so that the
-//! editor completes and documents them. A compiled pipeline uses none of this. A test compares the texts with
-//! the macro's own table.
+//! In an editor, the macro expands each keyword to a reference to one of these items, so that the editor can
+//! complete and document the keyword. Compiled pipelines don't use these items. A test compares their
+//! documentation with the macro's own table.
 #![allow(non_upper_case_globals)]
 
 use std::marker::PhantomData;

@@ -46,8 +46,8 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     }
 }
 
-/// Binds a value that may be a handler, a pointer to one, or a function. The type decides which of the
-/// runtime's methods with this name rustc calls.
+/// Binds a value that may be a handler, a pointer to a handler, or a function. The runtime has several
+/// methods with this name, and rustc picks one by the value's type.
 fn bind_by_method(ring: TokenStream, handler: &Expr, method: &str) -> TokenStream {
     let (value, method) = (&handler.tokens, Ident::new(method, call_site_at(handler.span)));
     quote_spanned!(call_site_at(handler.span)=> __disruptor::handler(#ring, #value).#method())
@@ -64,9 +64,9 @@ pub(super) fn ring(planned: &PlannedStage) -> TokenStream {
     }
 }
 
-/// Returns true if the frontend has reported an error that makes the handler impossible to bind: in the
-/// clause, in the number or mutability of the closure's parameters, in the types of fields, or a field that
-/// is listed twice.
+/// Returns true if the frontend has reported an error that makes it impossible to bind the handler. Such
+/// errors are: an invalid clause, closure parameters with the wrong count or mutability, invalid field types,
+/// and a field that is listed twice.
 pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
     let without_type = |args: &Vec<Arg>| {
         names_fields(args) && !body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields)
@@ -83,8 +83,8 @@ pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
         || clause.args.as_ref().is_some_and(misread)
 }
 
-/// Generates a stage for a handler that can't be bound. There is a compile error already. The handler is
-/// still in the code so that rustc checks it.
+/// Generates a stage for a handler that can't be bound. A compile error has already been reported. The
+/// handler is still emitted, so that rustc checks it.
 fn broken(handler: Option<&Expr>) -> TokenStream {
     let handler = handler.map(unused);
     quote_mixed!({ #handler __disruptor::unknown() })

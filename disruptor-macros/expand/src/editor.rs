@@ -1,14 +1,14 @@
-//! The expansion for editors. rustc never sees it. Each word of a declaration becomes a reference to the item
-//! it stands for, so that an editor can complete, document, highlight and rename it.
+//! The expansion for editors, which rustc never sees. Each word of a declaration becomes a reference to the
+//! item that it names, so that an editor can complete, document, highlight and rename the word.
 //!
-//! For a completion, rust-analyzer expands the declaration twice: as it is written, and with a marker at the
-//! cursor. It finds the cursor in the first expansion by its offset in the second. So the tokens before a
-//! word must not depend on anything after it:
+//! To compute completions, rust-analyzer expands the declaration twice: once as written, and once with a
+//! marker at the cursor. It uses the marker's offset in the second expansion to locate the cursor in the
+//! first. The tokens generated before a word must therefore not depend on anything after that word:
 //!
 //! - The clauses are in source order. The structs, the errors and the value follow them.
 //! - Every entry of a list begins with the same tokens. So does an empty entry at the end of the list.
-//! - A word without a meaning takes as many tokens as one with a meaning: `#[cfg(any())]` hides it,
-//!   `#[cfg(all())]` shows it.
+//! - An unrecognized word generates as many tokens as a recognized word. `#[cfg(any())]` hides the former,
+//!   and `#[cfg(all())]` shows the latter.
 
 mod code;
 mod stage;
@@ -233,8 +233,8 @@ fn entry(kind: &str, inside: &TokenStream) -> TokenStream {
     code("{ use __words::$0::*; $1 }", &[&Ident::new(kind, Span::call_site()), inside])
 }
 
-/// Returns an attribute that shows a word to the editor, or hides it if it has no meaning. Both have the same
-/// number of tokens.
+/// Returns an attribute that shows a word to the editor, or hides the word if it isn't recognized. Both
+/// attributes have the same number of tokens.
 fn visible_if(shown: bool) -> TokenStream {
     code(if shown { "#[cfg(all())]" } else { "#[cfg(any())]" }, &[])
 }

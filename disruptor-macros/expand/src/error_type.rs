@@ -39,8 +39,8 @@ pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
     tokens.into_iter().collect()
 }
 
-/// Returns true if the tokens may contain a `return`, which can determine the error type. An unknown macro
-/// may contain one.
+/// Returns true if the tokens may contain a `return`, which can determine the error type. Any unknown macro
+/// may expand to a `return`.
 fn returns(tokens: &[TokenTree]) -> bool {
     for (at, token) in tokens.iter().enumerate() {
         let found = match token {

@@ -1,8 +1,8 @@
 //! Handlers that a named pipeline gets as fields, for stages with an argument list: functions, or
 //! `Elsewhere`.
 //!
-//! Each such stage has a trait that binds both kinds. `Orders { risk: Elsewhere, … }` therefore needs no
-//! function, and the program gets back the value that it passed in.
+//! Each of these stages gets a trait that can bind both kinds of handler. `Orders { risk: Elsewhere, … }`
+//! therefore needs no function, and the program gets back the value that it passed in.
 
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use disruptor_topology::{Mode, Target};

@@ -4,8 +4,8 @@
 //! `StageSet`, and an expression that creates the pipeline. Only that expression contains the user's
 //! expressions. Everything else calls the runtime, so the block stays short enough to read.
 //!
-//! This is a separate crate because cargo compiles a procedural macro only after all of its dependencies. As
-//! separate crates, this one and `disruptor-frontend` compile in parallel.
+//! This is a separate crate because cargo compiles a procedural macro only after all of its dependencies. The
+//! split lets this crate and `disruptor-frontend` compile in parallel.
 
 /// Like `quote!`, but with hygienic local variables: they can't clash with the user's.
 macro_rules! quote_mixed {
@@ -86,8 +86,8 @@ fn imports(crate_path: &TokenStream, body: &Body) -> TokenStream {
     }
 }
 
-/// Returns the errors as statements, so that rustc reports each at its location. The first statement also
-/// defines a variable with rustc's error type, which suppresses follow-on errors.
+/// Returns the errors as statements, so that rustc reports each error at its own location. The first
+/// statement also defines a variable with rustc's error type, which suppresses follow-on errors.
 fn errors(report: &Report) -> TokenStream {
     let name = local("error");
     let mut errors = TokenStream::new();
@@ -129,8 +129,9 @@ fn hygienic(name: &str) -> Ident {
     Ident::new(name, Span::mixed_site())
 }
 
-/// Returns the name of a local variable. The prefix `__` avoids a clash with one of the user's constants or
-/// unit structs, which a pattern would match against regardless of the span.
+/// Returns the name of a local variable. The prefix `__` avoids clashes with the user's constants and unit
+/// structs. Hygiene doesn't prevent such a clash: a pattern would match the user's item regardless of the
+/// span.
 fn local(name: &str) -> Ident {
     local_at(name, Span::mixed_site())
 }

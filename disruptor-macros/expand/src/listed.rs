@@ -42,9 +42,9 @@ impl HandlerForm {
     }
 }
 
-/// Generates two functions and the calls that bind the handler. `disruptor_check` compares the handler with
-/// the list and tells rustc the types of a closure's parameters; `disruptor_bind` creates the stage. With a
-/// single function, rustc would report each error more than once.
+/// Generates two functions, and the calls that bind the handler. `disruptor_check` compares the handler with
+/// the argument list, and lets rustc infer a closure's parameter types. `disruptor_bind` creates the stage.
+/// With a single function, rustc would report each error more than once.
 pub(super) fn listed(
     body: &Body,
     args: &[Arg],
@@ -96,9 +96,9 @@ pub(super) fn listed(
         (projects, quote_mixed!(__disruptor::project(#ring, #projection)), call)
     };
     let call = with_body(call, &quote_mixed!(__handler(#(#passes),*)));
-    // For each field with a type in the list, a check compares both types. Its result has an unknown type if
-    // they differ, so no further error follows. The check is outside of the projection, because there rustc
-    // would coerce the field to the listed type.
+    // If the argument list gives a field's type, a check compares it with the field's actual type. If the
+    // types differ, the check's result has an unknown type, which suppresses follow-on errors. The check is
+    // outside the projection, because inside the projection rustc would coerce the field to the listed type.
     let mut picks = hygienic("P");
     let (mut more, mut marker_parameters, mut marker_arguments) =
         (TokenStream::new(), TokenStream::new(), TokenStream::new());
@@ -129,9 +129,9 @@ pub(super) fn listed(
     };
     let check = Ident::new("disruptor_check", call_site_at(handler.span));
     let arguments = quote_spanned!(call_site_at(handler.span)=> (#project, #marker_arguments #value));
-    // SAFETY of what is emitted: `each` and `slices` require that the handler gets the listed parts and
-    // nothing else. The projection and the call are both generated from the list. The user's handler is
-    // outside of the `unsafe` block.
+    // SAFETY of what is emitted: `each` and `slices` require that the handler receives only the parts in its
+    // argument list. Both the projection and the call are generated from that list. The user's handler is
+    // outside the `unsafe` block.
     let bound = quote_mixed!(unsafe { __disruptor::#call });
     quote_mixed! {
         {

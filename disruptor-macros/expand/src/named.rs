@@ -11,8 +11,8 @@ use super::function::{binding, binding_trait};
 use super::stages::{self, ReturnedHandlers};
 use super::{bind, paired, poll, progress_words, value};
 
-/// Makes each handler that the declaration doesn't contain a field of the struct, and moves the ring size to
-/// a constant.
+/// Adds a struct field for each handler that isn't defined in the declaration, and moves the ring size to a
+/// constant.
 pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
     let Some(named) = &mut body.named else { return };
     // Many types contain the ring size. A constant keeps the user's expression in one place.
@@ -298,8 +298,8 @@ fn poller_types(body: &Body, plan: &ExpansionPlan, memory: &TokenStream) -> (Vec
     (views, pollers)
 }
 
-/// Returns the handlers in the named struct itself. It has no fields for handlers that the declaration
-/// contains, so the program doesn't get those back.
+/// Returns the handlers in the named struct itself. The struct has no fields for handlers that are defined in
+/// the declaration, so those handlers aren't returned to the program.
 fn returned_in_struct(name: &Ident, plan: &ExpansionPlan, fields: &[Field<'_>]) -> ReturnedHandlers {
     let (mut kinds, mut given, mut closed) = (vec![], vec![], vec![]);
     for id in 0..plan.stages.len() {

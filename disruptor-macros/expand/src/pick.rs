@@ -1,7 +1,8 @@
 //! How a stage gets pointers to the parts of an event that its argument list names.
 //!
-//! A pattern takes the pointers from the raw event pointer. The code therefore never creates a reference to
-//! the whole event, and rustc itself rejects unions, packed fields and fields behind a `Deref`.
+//! The field pointers are obtained by pattern-matching on the raw event pointer. The code therefore never
+//! creates a reference to the whole event, and rustc itself rejects unions, packed fields and fields behind a
+//! `Deref`.
 
 use disruptor_syntax::{Arg, Body, PlannedStage};
 use disruptor_topology::{Mode, Target};
@@ -106,8 +107,8 @@ fn field_part(at: usize, field: &TokenTree, written: Option<&TokenStream>, mode:
     Part { listed_type: reference(mode, &quote_mixed!(#listed_type)), ..part }
 }
 
-/// Returns the variable for an argument. Its location is the argument's, so rustc reports errors there, such
-/// as a reference to a packed field.
+/// Returns the variable for an argument. The variable has the argument's span, so that rustc reports errors
+/// (such as a reference to a packed field) at the argument.
 pub(super) fn picked_name(at: usize, place: Span) -> Ident {
     local_at(&format!("a{at}"), place)
 }

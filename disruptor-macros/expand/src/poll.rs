@@ -61,8 +61,8 @@ pub(super) fn config(
         Some(_) if body.named.is_some() && view_kind(body, clause).is_some() => {
             let by = if is_shared(planned) { "polled_shared_by" } else { "polled_by" };
             let (by, ring, view) = (hygienic(by), local("ring"), view_name(planned));
-            // SAFETY of what is emitted: the view returns the field that the list names. If another stage may
-            // read it at the same time, the called function requires `Sync`.
+            // SAFETY of what is emitted: the view returns the field that the argument list names. If another
+            // stage may read the field at the same time, the called function requires `Sync`.
             quote_mixed!(unsafe { __disruptor::#by(#ring, #view, #rule) })
         }
         Some((arg, field)) => {
@@ -70,8 +70,8 @@ pub(super) fn config(
             let (of, ring, project) = (hygienic_at(of, field.span()), local("ring"), local("project"));
             let kind = written(arg).map_or_else(|| quote_mixed!(_), Clone::clone);
             let projection = projection(body, part(0, arg, planned).picked.as_slice());
-            // SAFETY of what is emitted: the projection returns the field that the list names. If another
-            // stage may read it at the same time, the called function requires `Sync`.
+            // SAFETY of what is emitted: the projection returns the field that the argument list names. If
+            // another stage may read the field at the same time, the called function requires `Sync`.
             let place = call_site_at(field.span());
             let call = quote_spanned! {place=>
                 unsafe { __disruptor::#of::<_, #kind, _>(#project, #rule) }
@@ -85,8 +85,8 @@ pub(super) fn config(
     }
 }
 
-/// Returns true if the code must require that the field is `Sync`: another stage may read it at the same
-/// time, and no upstream stage has the check.
+/// Returns true if the generated code must require the field to be `Sync`. That is the case if another stage
+/// may read the field at the same time, and no upstream stage already checks for `Sync`.
 fn is_shared(planned: &PlannedStage) -> bool {
     !planned.shared_fields.is_empty()
 }

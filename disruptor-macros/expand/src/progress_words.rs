@@ -1,5 +1,5 @@
-//! The positions of the progress words in the pipeline's memory. Each thread of a stage has one, in the order
-//! of the stages.
+//! The positions of the progress words in the pipeline's memory. Each thread of a stage has one progress
+//! word, and the words are in stage order.
 
 use disruptor_syntax::ExpansionPlan;
 use proc_macro2::{Ident, Literal, TokenStream};

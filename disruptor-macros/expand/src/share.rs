@@ -33,8 +33,8 @@ pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
         Some(ShardKey::Event(key)) => {
             let (place, ring, key) = (call_site_at(key.span), local_at("ring", key.span), &key.tokens);
             let call = quote_spanned!(place=> disruptor_share(#ring.events(), #key));
-            // SAFETY of what is emitted: the checks reject a function as key if the workers write. The
-            // function itself is outside of the `unsafe` block.
+            // SAFETY of what is emitted: if the workers write to events, the checks reject a function as the
+            // shard key. The function itself is outside the `unsafe` block.
             let by_event = quote_mixed!(unsafe { __disruptor::by_event(__events, __key) });
             quote_mixed! {
                 {

@@ -6,8 +6,8 @@ use quote::quote;
 
 use super::{hygienic, local, paired, parameter, parameters, progress_words};
 
-/// Generates a struct with a field for each stage. It first contains the bound stages and later the returned
-/// handlers.
+/// Generates a struct with a field for each stage. The struct holds the bound stages at first, and the
+/// returned handlers after the pipeline has finished.
 pub(super) fn handlers(plan: &ExpansionPlan) -> TokenStream {
     let parameters = parameters(plan);
     let mut fields = vec![];
@@ -77,13 +77,14 @@ pub(super) fn stages(
         Some(returned_handlers) => returned_handlers,
         None => in_handlers(plan, &parameters),
     };
-    // The code calls no method on the plan: one of the user's traits could have a method with the same name,
-    // which would then get access to the plan.
+    // The generated code avoids method-call syntax on the plan. A user's trait could have a method with the
+    // same name, and that method would get access to the plan.
     //
-    // SAFETY of what is emitted: the plan has passed the topology's checks, or there is a compile error as
-    // well. Ids count up. Barriers are the reduced upstreams; a fused stage needs none, because its upstreams
-    // come before it on its thread or before the thread's first stage. The gates are exactly the stages
-    // without followers.
+    // SAFETY of what is emitted: either the plan has passed the topology's checks, or the expansion also
+    // contains a compile error. Ids are consecutive. Each barrier consists of the stage's upstream stages
+    // after transitive reduction. A fused stage needs no barrier, because its upstream stages either run
+    // earlier on its thread or are upstream of that thread's first stage. The gates are exactly the stages
+    // that have no downstream stages.
     quote! {
         unsafe impl<M: __disruptor::Memory, W: __disruptor::Wait, #(#parameters: __disruptor::#configs<M>),*>
             __disruptor::StageSet<M, W> for DisruptorHandlers<#(#parameters),*>
@@ -130,8 +131,8 @@ fn in_handlers(plan: &ExpansionPlan, parameters: &[Ident]) -> ReturnedHandlers {
     }
 }
 
-/// Returns the stages in launch order: a fused stage comes before the stage that it follows, which launches
-/// both.
+/// Returns the stages in launch order. A fused stage is listed before its predecessor, because the
+/// predecessor launches both stages.
 fn launch_order(plan: &ExpansionPlan) -> Vec<usize> {
     let mut order = vec![];
     for (head, stage) in plan.stages.iter().enumerate() {
@@ -192,8 +193,9 @@ pub(super) fn gates(path: &TokenStream, plan: &ExpansionPlan) -> TokenStream {
 
 /// Returns a barrier that waits for all of these stages.
 ///
-/// After a poller with `poll: release` is dropped, the barrier waits for the poller's own upstreams instead.
-/// If the poller has none, the producer needs `PollerGate`, since it can't wait for itself.
+/// After a poller with `poll: release` is dropped, the barrier waits for the poller's upstream stages
+/// instead. If the poller has no upstream stages, the producer needs `PollerGate`, because the producer can't
+/// wait for itself.
 fn combined_barrier(
     path: &TokenStream,
     plan: &ExpansionPlan,
@@ -216,16 +218,16 @@ fn combined_barrier(
     paired(after).unwrap_or_else(|| quote!(#path Head))
 }
 
-/// Returns the wait strategies of the stages and producers that wait for a stage, now or after a poller is
-/// dropped.
+/// Returns the wait strategies of all stages and producers that wait for a stage, including those that do so
+/// only after a poller is dropped.
 fn follower_waits(plan: &ExpansionPlan, id: usize) -> TokenStream {
     let mut waiters = vec![];
     add_waiters_on(plan, id, &mut waiters);
     wait_types(plan, &waiters).unwrap_or_else(|| quote!(()))
 }
 
-/// Returns the wait strategies of these stages. `None` is a producer. A fused stage doesn't wait: it follows
-/// another stage on the same thread.
+/// Returns the wait strategies of these stages. `None` stands for a producer. A fused stage never waits,
+/// because it runs after another stage on the same thread.
 fn wait_types(plan: &ExpansionPlan, waiters: &[Option<usize>]) -> Option<TokenStream> {
     let mut waits = vec![];
     for waiter in waiters {
@@ -241,8 +243,8 @@ fn wait_types(plan: &ExpansionPlan, waiters: &[Option<usize>]) -> Option<TokenSt
     paired(waits)
 }
 
-/// Returns the stages that wait for the producers, now or after a poller is dropped. `None` is a producer:
-/// one of several may wait for another one.
+/// Returns the stages that wait for the producers, including those that do so only after a poller is dropped.
+/// `None` stands for a producer, because multiple producers may wait for each other.
 pub(super) fn waiters_on_producers(body: &Body, plan: &ExpansionPlan) -> Vec<Option<usize>> {
     let mut waiters = vec![];
     for id in &plan.first {
@@ -252,8 +254,8 @@ pub(super) fn waiters_on_producers(body: &Body, plan: &ExpansionPlan) -> Vec<Opt
     waiters
 }
 
-/// Adds the stages that wait for this one, now or after a poller is dropped. If the stage has no followers,
-/// the producer waits for it: `None`.
+/// Adds the stages that wait for this stage, including those that do so only after a poller is dropped. If
+/// the stage has no downstream stages, adds `None`, which stands for the producer.
 fn add_waiters_on(plan: &ExpansionPlan, id: usize, waiters: &mut Vec<Option<usize>>) {
     let followers = &plan.stages[id].followers;
     if followers.is_empty() {

@@ -153,8 +153,8 @@ fn calls(settings: &Settings) -> Vec<TokenStream> {
 pub(super) fn size(body: &Body) -> TokenStream {
     let default = TokenTree::from(Literal::u128_unsuffixed(DEFAULT_RING_SIZE)).into();
     body.settings.ring.as_ref().map_or(default, |ring| {
-        // The frontend has checked a literal. A name may be a generic parameter of the enclosing function,
-        // and rustc allows no computation with those here.
+        // A literal was already checked by the frontend. A name may be a generic parameter of the enclosing
+        // function, and rustc doesn't allow computing with generic parameters here.
         if is_name(ring) || ring.number().is_some() {
             let size = &ring.tokens;
             quote!({ #size })
@@ -316,8 +316,9 @@ fn wait(expr: &Expr) -> TokenStream {
     }
 }
 
-/// If an expression begins with a likely misspelling of one of these names, imports the correct one for it.
-/// Only rustc knows whether the written name exists. If it doesn't, rustc now suggests the imported one.
+/// If an expression begins with a likely misspelling of one of these names, imports the correctly spelled
+/// name. The macro can't tell whether the written name exists. If it doesn't exist, the import makes rustc
+/// suggest the correct name.
 fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
     let tokens: Vec<_> = expr.tokens.clone().into_iter().collect();
     let [TokenTree::Ident(first), rest @ ..] = &tokens[..] else { return None };
@@ -342,8 +343,8 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
             let item = format_ident!("{item}");
             quote!(use __disruptor::#item as #name;)
         }
-        // On their own, these names are not expressions: they are types with fields. `names` has constants
-        // that rustc can suggest instead.
+        // These names are types with fields, so they aren't valid expressions on their own. `names` provides
+        // constants that rustc can suggest instead.
         None if rest.is_empty() && WAITS_WITH_FIELDS.contains(&known) => {
             quote!(use __disruptor::names::#name;)
         }

@@ -1,13 +1,13 @@
-//! The plan for a declaration with errors, in which no stage waits on another. The expansion keeps its normal
-//! type and contains the user's expressions, so rustc still checks them, and no second error follows from the
-//! first. The plan never runs, because the expansion also contains the errors.
+//! The fallback plan for a declaration with errors. No stage in it waits on another stage. The expansion
+//! keeps its normal type, which avoids follow-on errors, and it contains the user's expressions, so rustc
+//! still checks them. The plan never runs, because the expansion also contains the compile errors.
 
 use disruptor_syntax::{Body, ExpansionPlan, PlannedStage};
 
 use crate::lower::Lowered;
 
-/// Plans each stage so that it waits only on the producer, and the producer waits on it. Shards keep their
-/// workers, because rustc checks their options and handlers differently.
+/// Plans each stage so that it waits only on the producer, and the producer waits on every stage. Shards keep
+/// their workers, because rustc checks a shard's options and handlers differently.
 pub(crate) fn plan(body: &Body, lowered: &Lowered) -> ExpansionPlan {
     let (mut stages, mut all) = (vec![], vec![]);
     for name in lowered.names() {

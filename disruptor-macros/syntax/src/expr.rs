@@ -130,8 +130,8 @@ impl Expr {
             if !(is_punct(first, ':') && is_punct(second, ':')) {
                 return None;
             }
-            // `PhasedBackoff<W>` is the only wait strategy whose name alone isn't its type: `W` is the type
-            // of the argument of `before`.
+            // `PhasedBackoff<W>` is the only wait strategy whose type needs a parameter. `W` is the type of
+            // the argument that is passed to `before`.
             if *function == "before"
                 && matches!(path.last(), Some(TokenTree::Ident(name)) if *name == "PhasedBackoff")
             {

@@ -14,8 +14,7 @@ pub struct Declaration {
     pub report: Report,
 }
 
-/// What the expansion needs to know about the topology. `disruptor_topology::Plan` is what the checks work
-/// with.
+/// The part of the topology that the expansion needs. The checks use `disruptor_topology::Plan` instead.
 pub struct ExpansionPlan {
     /// False if the declaration has errors, so that this plan is only a fallback.
     pub is_valid: bool,
@@ -44,8 +43,9 @@ pub struct PlannedStage {
     /// What happens when the stage's poller is dropped: a variant of the runtime's `OnDrop`. `None` if no
     /// poller drives the stage.
     pub polled: Option<&'static str>,
-    /// True if the expansion must require that the event is `Sync`: this stage reads the whole event while
-    /// another stage may also read it. It is set only for the first such stage, because one check is enough.
+    /// True if the expansion must require the event to be `Sync`, because this stage reads the whole event
+    /// while another stage may also read it. The flag is set only for the first such stage, because one check
+    /// is enough.
     pub event_shared: bool,
     /// The fields that must be `Sync`, because another stage may read them at the same time. Each field is
     /// listed at the first such stage only.

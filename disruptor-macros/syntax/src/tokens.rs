@@ -17,8 +17,8 @@ pub fn is_joint(token: &TokenTree, characters: &str) -> bool {
         if characters.contains(punct.as_char()) && punct.spacing() == Spacing::Joint)
 }
 
-/// Marks `=` and `:` as joined to the next character only in `==`, `=>` and `::`. The tokenizer also marks
-/// them as joined in `=|x| x`, `:&y` and `=-1`; this function separates those.
+/// Marks `=` and `:` as joined to the next character only in `==`, `=>` and `::`. The tokenizer also joins
+/// them in `=|x| x`, `:&y` and `=-1`, and this function undoes that.
 #[must_use]
 pub fn normalize_spacing(tokens: TokenStream) -> Vec<TokenTree> {
     let mut tokens: Vec<_> = tokens.into_iter().collect();

@@ -304,8 +304,8 @@ impl StageClause {
         self.arity() > 0 && self.handler.as_ref().and_then(Expr::parameters) == Some(0)
     }
 
-    /// Returns true if workers find their events by the hash of a field. That needs no particular type, but
-    /// the workers must not write.
+    /// Returns true if events are assigned to workers by the hash of a field. Hashing doesn't require a
+    /// particular field type, but the workers must not write to events.
     pub fn shares_by_hash(&self) -> bool {
         !self.writes() && matches!(self.options.shard, Some(ShardKey::Field { .. }))
     }

@@ -88,12 +88,12 @@ impl<'a> Drawing<'a> {
         self
     }
 
-    /// Draws text for a terminal: the title, then the shape, then a line for each stage that says what it
-    /// waits on and whether it gates the producer. The stages are sorted into layers by the longest path from
-    /// the producer.
+    /// Draws the graph as text for a terminal. The output has the title, the shape, and one line per stage.
+    /// Each stage's line lists its upstream stages, and says whether it gates the producer. The stages are
+    /// sorted into layers by their longest path from the producer.
     ///
-    /// The shape is a single line of arrows and groups if these can express the order, and otherwise
-    /// [`chains`](Self::chains).
+    /// The shape is a single line of arrows and groups if that notation can express the order. Otherwise the
+    /// shape is the output of [`chains`](Self::chains).
     #[must_use]
     pub fn text(&self) -> String {
         text::write(self)
@@ -113,8 +113,8 @@ impl<'a> Drawing<'a> {
 
     /// Returns an arrow body that declares this order, as in `< (a, b) -> d > < b -> e >`.
     ///
-    /// If all names are identifiers, [`parse`](crate::parse()) reads it back as a graph with exactly these
-    /// upstreams.
+    /// If all names are identifiers, [`parse`](crate::parse()) turns the result back into a graph with
+    /// exactly the same upstream stages.
     #[must_use]
     pub fn chains(&self) -> String {
         let chains = shape::chains(&self.rows);

@@ -100,8 +100,8 @@ impl Order {
             return Some(Shape::Group(shapes.collect::<Option<_>>()?));
         }
         let mut in_a_row = self.parts(members, |stage| !self.related(stage));
-        // Every member of a part comes before every member of the next part. So the part whose first members
-        // have the fewest stages before them comes first.
+        // Every member of a part precedes every member of the next part. The parts can therefore be sorted by
+        // the number of stages that precede their first members.
         in_a_row.sort_by_key(|part| {
             part.iter().map(|stage| (self.before.row(stage) & members).iter().count()).min()
         });
@@ -133,14 +133,15 @@ impl Shape {
     }
 }
 
-/// Writes some of the rows as chains. Rows that wait on the same stages form a group, which follows the group
-/// of those stages. A chain continues while the next group waits on exactly the last one.
+/// Writes some of the rows as chains. Rows with the same upstream stages form a group, which is placed after
+/// the group of those upstream stages. A chain continues as long as the next group waits on exactly the
+/// previous group.
 fn blocks(rows: &[Row<'_>], wanted: impl Fn(usize) -> bool) -> Vec<String> {
     let layers = layers(rows);
     let mut members: Vec<_> = (0..rows.len()).filter(|&stage| wanted(stage)).collect();
     members.sort_by_key(|&stage| layers[stage]);
-    // Each block has a group of upstreams and the stages that follow it. The blocks are in layers, so that
-    // each chain starts at its first stage.
+    // Each block consists of a group of upstream stages and the stages that wait on that group. The blocks
+    // are sorted into layers, so that each chain starts at its first stage.
     let mut blocks: Vec<(&[usize], Vec<usize>)> = Vec::new();
     for &stage in members.iter().filter(|&&stage| !rows[stage].after.is_empty()) {
         let after = &rows[stage].after[..];
@@ -177,8 +178,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the chains of the stages `a`, `b`, … Each entry has the letters of the stages that this one
-    /// waits on.
+    /// Returns the chains for the stages `a`, `b`, … Each entry lists the letters of one stage's upstream
+    /// stages.
     fn drawn(after: &[&str]) -> Vec<String> {
         chains(&rows(after))
     }

@@ -8,9 +8,9 @@
 //! unit  = NAME | "[" NAME ";" COUNT "]" ;
 //! ```
 //!
-//! A name that appears again is the same stage. Names are Rust identifiers, including raw ones, and a count
-//! is a whole number above zero. Any text is safe to parse, because depth, length and the number of findings
-//! are limited.
+//! Repeating a name refers to the same stage. Names are Rust identifiers, including raw identifiers, and a
+//! count is a positive integer. Any text is safe to parse, because nesting depth, length and the number of
+//! findings are limited.
 
 mod lexer;
 mod messages;
@@ -30,8 +30,8 @@ use crate::{
 /// How deeply groups may be nested.
 pub const MAX_DEPTH: usize = 64;
 
-/// The maximum number of stage names in a body. Fewer than 1200 names can express any order of
-/// [`MAX_STAGES`](crate::MAX_STAGES) stages: without redundant arrows, an order has at most 32 × 32 arrows.
+/// The maximum number of stage names in a body. Any order of [`MAX_STAGES`](crate::MAX_STAGES) stages can be
+/// written with fewer than 1200 names, because it has at most 32 × 32 non-redundant arrows.
 pub const MAX_NAMES: usize = 2048;
 
 /// The number of findings after which the parser stops reading.

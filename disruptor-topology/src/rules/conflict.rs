@@ -68,11 +68,11 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
     Finding::error(Code::SelfConflict, text, help, concerns)
 }
 
-/// Finds conflicts between stages that may run at the same time. There is one finding for each pair of stages
-/// and field, or one for the pair if whole events are involved.
+/// Finds conflicts between stages that may run at the same time. Each pair of stages gets one finding per
+/// conflicting field, or a single finding if a stage accesses whole events.
 ///
-/// In a graph with cycles this finds only the conflicts that remain whichever arrow is removed, because fewer
-/// arrows order fewer stages.
+/// In a graph with cycles, this finds only the conflicts that would remain no matter which arrow is removed.
+/// Removing an arrow can add conflicts, but never resolves one.
 pub(crate) fn between(graph: &Graph, concurrent: &Relation) -> Vec<Finding> {
     let mut findings = Vec::new();
     for one in graph.stages() {

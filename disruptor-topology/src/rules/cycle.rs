@@ -25,12 +25,12 @@ fn self_loop(name: &str, edge: EdgeId) -> Finding {
     Finding::error(Code::SelfLoop, text, help, vec![Concern::Edge(edge)])
 }
 
-/// Finds cycles. For every edge that closes a cycle it reports the shortest such cycle, and it reports each
-/// cycle once.
+/// Finds cycles. For every edge that closes a cycle, reports the shortest cycle through that edge. No cycle
+/// is reported twice.
 ///
-/// A depth-first search in id order finds an edge back to a stage on its own path if and only if there is a
-/// cycle (Tarjan, "Depth-First Search and Linear Graph Algorithms", 1972). It finds one in every strongly
-/// connected component. A breadth-first search then finds the shortest path that the edge closes.
+/// A depth-first search in id order finds a back edge if and only if there is a cycle (Tarjan, "Depth-First
+/// Search and Linear Graph Algorithms", 1972). The search finds a back edge in every strongly connected
+/// component. A breadth-first search then finds the shortest cycle through that edge.
 pub(crate) fn cycles(graph: &Graph, direct: &Relation) -> Vec<Finding> {
     let mut seen = Vec::new();
     let mut findings = Vec::new();

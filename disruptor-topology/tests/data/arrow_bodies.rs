@@ -1,8 +1,8 @@
-// Arrow bodies that `disruptor!` and `disruptor_topology::parse` must treat alike. The tests of both include
-// this table.
+// Chains that `disruptor!` and `disruptor_topology::parse` must treat the same way. The tests of both parsers
+// include this table.
 //
-// For a valid body, the table has its names and arrows, each once, in the order in which they first appear:
-// `a b | a->b`. For an invalid body, it has the location and message of each error.
+// For a valid body, the table lists the distinct names and arrows in order of first appearance: `a b | a->b`.
+// For an invalid body, the table lists the location and message of each error.
 
 /// The expected result of a body.
 enum Body {

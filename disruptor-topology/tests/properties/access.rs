@@ -10,8 +10,8 @@ use crate::{
     oracle::{self, Entry},
 };
 
-/// Two stages, and the field that they conflict about. For a conflict within one list, both are the same
-/// stage.
+/// Two conflicting stages, and the field that both access. For a conflict within one argument list, the two
+/// stages are the same.
 type Clash = (usize, usize, char);
 
 /// Returns the stage and the entry of each access, in the order of ids.

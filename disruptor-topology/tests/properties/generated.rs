@@ -40,8 +40,8 @@ impl Model {
     }
 }
 
-/// Generates acyclic graphs of `1..=most` stages with random numbers. Some have hardly any arrows, and some
-/// nearly all that are possible.
+/// Generates random acyclic graphs of `1..=most` stages. The graphs range from very sparse to nearly
+/// complete.
 pub(crate) fn acyclic(most: usize) -> impl Strategy<Value = Model> {
     (1..=most, 0.02..0.95_f64).prop_flat_map(|(n, density)| {
         let numbers = Just((0..n).collect::<Vec<_>>()).prop_shuffle();

@@ -3,8 +3,8 @@
 /// Whether the first stage comes before the second.
 pub(crate) type Matrix = Vec<Vec<bool>>;
 
-/// Returns which stages can be reached in one step or more. It tries every stage as a stop between every two
-/// others.
+/// Returns which stages are reachable in one or more steps. Tries every stage as an intermediate node between
+/// every pair of stages.
 pub(crate) fn reach(n: usize, edges: &[(usize, usize)]) -> Matrix {
     let mut reach = vec![vec![false; n]; n];
     for &(from, to) in edges {

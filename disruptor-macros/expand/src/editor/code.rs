@@ -1,5 +1,5 @@
-//! Code from string templates. They are parsed only when an editor expands a declaration. `quote!` would make
-//! the macro itself compile more slowly.
+//! Generates code from string templates. The templates are parsed only when an editor expands a declaration.
+//! Using `quote!` would make the macro crate slower to compile.
 
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 use quote::ToTokens;

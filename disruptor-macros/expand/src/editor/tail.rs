@@ -1,5 +1,5 @@
-//! The end of an editor's expansion: structs whose fields are the stages, a reference to a field for each
-//! stage that a chain names, and a value of the pipeline's type.
+//! The last part of the expansion for editors. It contains structs with one field per stage, a field
+//! reference for each stage name in a chain, and a value of the pipeline's type.
 
 use disruptor_syntax::{Arg, ExpansionPlan, PlannedStage, StageClause, clauses};
 use proc_macro2::TokenStream;
@@ -43,8 +43,9 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
             kinds.extend(code("$0,", &[&kind]));
         }
     }
-    // The names, other than fields, that a chain of a named pipeline can contain. They are taken as written
-    // in the clauses, because the frontend mistakes a half-typed name for another stage's name.
+    // The names, other than fields, that may appear in a named pipeline's chains. They are read directly from
+    // the clauses, because the frontend would treat a half-typed name as a misspelling of another stage's
+    // name.
     let (mut names, mut others) = (TokenStream::new(), TokenStream::new());
     for (at, stage) in context.stages.iter().enumerate() {
         let is_function = clauses(context.body).get(&stage.to_string()).is_some()

@@ -111,8 +111,8 @@ fn clear_with_a_taken_name_or_a_wrong_value_is_an_error() {
     assert_eq!(errors("clear: f; < a -> >").len(), 1);
 }
 
-/// The stage of `clear` runs after the last stages. If there is only one and it isn't a shard, both share a
-/// thread.
+/// The `clear` stage runs after the last stages. If there is only one last stage and it isn't a shard,
+/// `clear` shares its thread.
 #[test]
 fn clear_runs_after_the_last_stages() {
     for (chains, launches) in [

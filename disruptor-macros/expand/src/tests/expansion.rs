@@ -127,8 +127,8 @@ fn followers_of_a_released_poller_wait_for_its_upstreams() {
     ] {
         assert!(code.contains(written), "`{written}` in:\n{code}");
     }
-    // If a released poller was a gate, the producer waits for the poller's upstreams. Without upstreams,
-    // several producers wait for each other.
+    // If a released poller was a gate, the producer waits for the poller's upstream stages instead. If there
+    // are no upstream stages, multiple producers wait for each other.
     let code = squeezed("p { poll: release }; < a -> p >");
     assert!(code.contains("type Gates = __disruptor::AfterPoller<1, __disruptor::After<0>>;"), "{code}");
     assert!(code.contains("launch::<Head, (S1::Wait, W)>(__plan, 0)"), "{code}");

@@ -1,5 +1,5 @@
-//! If a declaration has errors, its expansion still contains each of the user's expressions once, with its
-//! location, so that rustc checks it.
+//! Even if a declaration has errors, its expansion contains each of the user's expressions once, with the
+//! original span, so that rustc checks the expression.
 
 use proc_macro2::{TokenStream, TokenTree};
 

@@ -1,5 +1,5 @@
-//! Random tokens as input of `disruptor!`. The macro must not panic, hang or overflow the stack. It must
-//! always return a plan or an error, and valid Rust if the user's parts are valid.
+//! Feeds random tokens to `disruptor!`. The macro must not panic, hang or overflow the stack. It must always
+//! return a plan or an error. If the user's Rust fragments are valid, the expansion must be valid Rust too.
 
 mod declared;
 mod large;

@@ -42,8 +42,8 @@ pub(super) fn check(body: &Body, report: &mut Report) {
     }
 }
 
-/// Returns `sequence` or `end_of_batch` if it is the closure's last parameter and the only one missing from
-/// the list.
+/// Returns `sequence` or `end_of_batch` if that name is the closure's last parameter, and is the only
+/// parameter missing from the argument list.
 fn missing(args: &[Arg], handler: &Expr) -> Option<&'static str> {
     let closure = handler.closure()?;
     let [TokenTree::Ident(last)] = &closure.parameters.last()?[..] else { return None };

@@ -6,8 +6,8 @@ use disruptor_topology::Plan;
 use super::{Lowered, clauses};
 use crate::parse::not_fused;
 
-/// A fused stage can wait only on the stage before it, because its thread can't wait in two places. Only the
-/// first stage on a thread can have thread options.
+/// A fused stage can wait only on its predecessor, because a thread can't wait in two places. Only the first
+/// stage on a thread can have thread options.
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let clauses = clauses(body);
     let name = |id| lowered.graph.name(id);

@@ -141,8 +141,8 @@ fn indices(stages: &[StageId]) -> Vec<usize> {
     indices
 }
 
-/// Marks a shared event or field only at the first stage that shares it. The expansion requires its type to
-/// be `Sync` there, and one check is enough.
+/// Marks a shared event or field only at the first stage that shares it. The expansion checks for `Sync` at
+/// that stage, and one check is enough.
 fn ask_once(stages: &mut [PlannedStage]) {
     let (mut event, mut fields) = (false, Vec::new());
     for stage in stages {
@@ -195,9 +195,9 @@ impl Lowered {
     ) -> PlannedStage {
         let name = &self.stages[id.index()];
         let workers = self.shards.workers(name);
-        // Workers that choose their events by the hash of a field may get the same event if the user's `Hash`
-        // is inconsistent. What they read must then be `Sync`. If they choose by a function, the expansion
-        // requires the whole event to be `Sync` anyway.
+        // If events are sharded by a field's hash, an inconsistent `Hash` implementation may give two workers
+        // the same event. The data that the workers read must therefore be `Sync`. If events are sharded by a
+        // function, the expansion already requires the whole event to be `Sync`.
         let meets_itself =
             workers.is_some() && clauses.get(&name.to_string()).is_some_and(StageClause::shares_by_hash);
         let (mut reads_whole, mut shared_fields) = (false, vec![]);
@@ -243,9 +243,9 @@ impl Lowered {
         }
     }
 
-    /// Returns true for a finding that only follows from an earlier error: a stage whose clause has an error
-    /// is in no chain, or a stage without a clause has a second conflict. Such a stage may be a half-typed
-    /// name. `reported` holds the stages that were already reported.
+    /// Returns true if a finding is only a consequence of an earlier error. There are two cases. A stage with
+    /// an invalid clause is in no chain, or a stage without a clause has a second conflict. Such a stage may
+    /// just be a half-typed name. `reported` holds the stages that were already reported.
     fn follows(&self, finding: &Finding, clauses: Clauses<'_>, reported: &mut Vec<StageId>) -> bool {
         for concern in &finding.concerns {
             match concern {

@@ -1,5 +1,5 @@
-//! Checks that a named pipeline can name its types: the types of fields, and of the wait strategies that are
-//! part of its producer or a poller.
+//! Checks that the types in a named pipeline can be spelled out. This applies to field types, and to the wait
+//! strategies that appear in the type of the producer or a poller.
 
 use disruptor_syntax::{Arg, Body, Expr, Report, StageClause};
 use disruptor_topology::{Plan, StageId};

@@ -1,8 +1,8 @@
 //! Checks what is known about settings and options before rustc sees them.
 
 use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, EventSetting, Expr, Report, ShardKey, field_name};
-/// Checks `input`, the ring and batch sizes if they are literals, and that an event type is declared if any
-/// list names fields.
+/// Checks `input`, and checks the ring and batch sizes if they are literals. Also checks that an event type
+/// is declared if any argument list names fields.
 pub(super) fn check(body: &Body, report: &mut Report) {
     input(body, report);
     let ring = body.settings.ring.as_ref();

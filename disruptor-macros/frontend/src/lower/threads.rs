@@ -1,5 +1,5 @@
-//! Decides which stages share a thread: fused stages (`a + b`), plus as many others as a limit such as
-//! `threads: 2` requires.
+//! Decides which stages share a thread. Explicitly fused stages (`a + b`) always do. More stages are fused if
+//! a limit such as `threads: 2` requires it.
 
 use disruptor_syntax::{Body, Expr, Report};
 use disruptor_topology::{Fusing, Plan, StageId, fuse};
@@ -19,9 +19,9 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
     for name in lowered.names() {
         let workers = lowered.shards.workers(name);
         let options = clauses.get(&name.to_string()).map(|clause| &clause.options);
-        // An unknown number of workers is reported below. A polled stage counts as a shard with one worker,
-        // because no stage can share its thread. `threads` doesn't include that thread, which is the
-        // caller's.
+        // An unknown number of workers is reported below. A polled stage is treated as a shard with one
+        // worker, because no other stage can share its thread. That thread belongs to the caller, so it
+        // doesn't count towards `threads`.
         let is_polled = options.is_some_and(|options| options.poll.is_some());
         polled += usize::from(is_polled);
         let alone = usize::from(is_polled);

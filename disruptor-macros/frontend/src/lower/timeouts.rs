@@ -6,8 +6,8 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use super::{Lowered, clauses};
 
-/// Only a wait strategy with a time limit calls `timeout`. The strategy that matters is that of the first
-/// stage on the thread.
+/// `timeout` is called only by wait strategies that have a timeout. A thread uses the wait strategy of its
+/// first stage.
 pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
         // `poll` reports the `timeout` of a polled stage.

@@ -5,9 +5,9 @@ use proc_macro2::Ident;
 
 use disruptor_syntax::settings::{self, SETTINGS};
 
-/// Matches each stage that is in no chain with a similar name that is in a chain but has no clause. Reports
-/// each pair once, and renames the stage. The name in the chain may be correct, because it can be a handler
-/// in scope, but the stage is wrong in any case.
+/// Pairs each stage that is in no chain with a similar name that appears in a chain but has no clause.
+/// Reports each pair once, and renames the stage. The name in the chain may be valid, because it may refer to
+/// a handler in scope. The stage is an error either way, because it is in no chain.
 pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
     let mut placed: Vec<Ident> = vec![];
     for chain in &body.chains {

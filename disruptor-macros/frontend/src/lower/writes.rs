@@ -1,5 +1,5 @@
-//! Finds closures that modify something that their stage only reads. rustc also reports them, but its error
-//! can't mention the argument list.
+//! Finds closures that modify data that their stage has declared as read-only. rustc also reports these
+//! closures, but its error can't mention the argument list.
 
 use disruptor_syntax::{
     Arg, Body, Closure, Location, Report, StageClause, field_name, is_mut_reference, is_punct,

@@ -1,7 +1,7 @@
 //! Reads chains: `< a -> (b, c -> d) -> e >`.
 //!
-//! `disruptor_topology` parses them as text, so that a chain in a string has the same meaning and the same
-//! errors. This module turns the tokens into text, and maps positions in the text back to tokens.
+//! `disruptor_topology` parses chains as text, so that a chain has the same meaning and errors in the macro
+//! as in a string. This module converts the tokens to text, and maps positions in the text back to tokens.
 
 use std::ops::Range;
 
@@ -14,8 +14,8 @@ use proc_macro2::{Delimiter, Group, Ident, Spacing, Span, TokenStream, TokenTree
 
 pub(super) type Chain = Seq<Ident, TokenStream>;
 
-/// Reads a chain from its `<` to its `>`, if it has one. If errors make its meaning unclear, returns the
-/// stages that it names as `Err`.
+/// Reads a chain from its `<` up to its `>`, which may be missing. If errors make the chain ambiguous,
+/// returns `Err` with the stages that the chain names.
 pub(super) fn parse(
     open: Span,
     inside: &[TokenTree],
@@ -162,9 +162,9 @@ impl Text {
         self.piece(close, group.span_close().into(), &[]);
     }
 
-    /// Adds the number of workers. The macro allows any expression there, but the string syntax allows only a
-    /// number, so the text gets a 1 as a placeholder. The tokens after a second `;` are also added, to
-    /// produce the same error as in a string.
+    /// Adds the number of workers. The macro allows any expression as the count, but the string syntax allows
+    /// only a number, so the text gets a 1 as a placeholder. Tokens after a second `;` are also added, so
+    /// that they cause the same error as in a string.
     fn count(&mut self, tokens: &[TokenTree]) {
         let end = position(tokens, &|token| is_punct(token, ';')).unwrap_or(tokens.len());
         let (count, behind) = tokens.split_at(end);

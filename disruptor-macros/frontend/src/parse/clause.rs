@@ -24,8 +24,8 @@ pub(super) fn written_names(tokens: &[TokenTree]) -> Vec<String> {
 
 /// Reads a clause, without its `;`, into the body. `written_names` has the names of all settings in the body.
 pub(super) fn parse(tokens: &[TokenTree], written_names: &[String], body: &mut Body, report: &mut Report) {
-    // A clause that lacks its `;` contains the clauses after it. The last clause is parsed first. There may
-    // be thousands, so this uses a loop instead of recursion.
+    // If a clause lacks its `;`, its tokens include the following clauses. The last of these clauses is
+    // parsed first. There may be thousands of clauses, so this uses a loop instead of recursion.
     let (mut clauses, mut rest) = (vec![], tokens);
     while let Some((end, next)) = next::clause(rest, report) {
         clauses.push(&rest[..end]);
@@ -180,8 +180,8 @@ pub(super) fn written(name: &Ident, row: &Row, value: &[TokenTree], report: &mut
     value.filter(|value| finished(value, report))
 }
 
-/// Reports an expression that ends with an operator, and returns false. rustc would report it at the end of
-/// the expansion.
+/// Reports an error and returns false if an expression ends with an operator. rustc would report this error
+/// at the end of the expansion instead.
 fn finished(value: &Expr, report: &mut Report) -> bool {
     let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
     let [before @ .., last] = &tokens[..] else { return true };

@@ -48,8 +48,8 @@ fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
     tokens
 }
 
-/// If the tokens must be a value, returns the value's type, or an empty slice if the tokens don't reveal it.
-/// Returns `None` for tokens that can be a type.
+/// If the tokens can only be a value, returns the value's type, or an empty slice if the type can't be
+/// determined. Returns `None` if the tokens could be a type.
 fn type_of_value(tokens: &[TokenTree]) -> Option<&[TokenTree]> {
     // The types of functions end with parentheses, too.
     let names_function = |token: &TokenTree| match token {

@@ -1,8 +1,8 @@
 //! Turns tokens into the declaration's tree.
 //!
-//! The parser first splits the body into clauses, which end with `;`, and chains, which are between `<` and
-//! `>`. An expression has no `;` outside of brackets, so an error affects only one clause. Types and
-//! expressions stay tokens, because rustc checks them better.
+//! The parser first splits the body into clauses and chains. A clause ends with `;`, and a chain is enclosed
+//! in `<` and `>`. An expression never has a `;` outside of brackets, so an error affects only one clause.
+//! Types and expressions are kept as tokens, because rustc checks them better.
 
 mod args;
 mod chain;

@@ -7,8 +7,8 @@ use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
 
 use super::clause::{is_operator, is_path};
 
-/// Finds the next clause inside of this one, and reports the missing `;`. Returns where this clause ends and
-/// where the next one begins.
+/// Checks whether this clause runs into the next clause, and reports the missing `;`. Returns where this
+/// clause ends and where the next clause begins.
 pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize, usize)> {
     let [TokenTree::Ident(name), sign, ..] = clause else { return None };
     // A single word before another clause is half typed.
@@ -92,8 +92,8 @@ fn is_setting(clause: &[TokenTree], at: usize) -> bool {
         if is_punct(colon, ':') && !is_path(colon) && settings::find(SETTINGS, &name.to_string()).is_some())
 }
 
-/// Returns true at `name(list) { options } =`. No expression contains this, because a call can't be assigned
-/// to.
+/// Returns true if the next tokens are `name(list) { options } =`. No expression contains this pattern,
+/// because a call can't be assigned to.
 fn is_stage(clause: &[TokenTree], at: usize, needs_list: bool) -> bool {
     let is_list = |token: &TokenTree| match token {
         TokenTree::Group(list) => list.delimiter() == Delimiter::Parenthesis,
@@ -107,8 +107,8 @@ fn is_stage(clause: &[TokenTree], at: usize, needs_list: bool) -> bool {
     behind.is_some_and(|behind| is_lone(clause, at + 1 + behind, '=') && !is_joint(&rest[behind], "="))
 }
 
-/// Returns true at a name that can't continue the expression or type before it, and at the name of a stage
-/// after a comma.
+/// Returns true if the next token is a name that can't continue the preceding expression or type, or is a
+/// stage name after a comma.
 fn begins(clause: &[TokenTree], at: usize, is_event: bool) -> bool {
     let TokenTree::Ident(name) = &clause[at] else { return false };
     if is_keyword(name) {

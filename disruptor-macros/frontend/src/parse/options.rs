@@ -109,8 +109,8 @@ fn option(
     once(place, Some(value), name, unused_exprs, report);
 }
 
-/// Returns the runtime's name for what happens when the poller is dropped. After an error, returns the first
-/// rule, because the stage is polled either way.
+/// Returns the runtime's name for the poller's drop behavior. After an error, returns the first behavior, so
+/// that the stage still counts as polled.
 fn on_drop(value: &Expr, report: &mut Report) -> &'static str {
     let written = value.tokens.to_string();
     let mut words = vec![];
