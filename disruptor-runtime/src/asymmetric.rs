@@ -1,5 +1,5 @@
-//! Asymmetric fences: when two threads must not miss each other's stores, the rarely running thread pays the
-//! cost for both.
+//! Asymmetric fences. When two threads must see each other's stores, the thread that runs rarely pays the
+//! cost of the fences for both.
 //!
 //! If two threads each store one word and then load the other thread's word, both need a fence between the
 //! store and the load (Dekker). That fence costs a publisher about ten nanoseconds per event. On Linux, one
@@ -63,7 +63,7 @@ mod membarrier {
     /// Whether the kernel supports `membarrier`. Queried once.
     static REGISTERED: LazyLock<bool> = LazyLock::new(|| {
         let can = call(libc::MEMBARRIER_CMD_REGISTER_PRIVATE_EXPEDITED);
-        // Relaxed: a thread that doesn't see this yet fences for itself, which is always correct.
+        // Relaxed: a thread that doesn't see this store yet executes its own fence, which is always correct.
         KERNEL_FENCES.store(can, Ordering::Relaxed);
         can
     });
@@ -74,7 +74,7 @@ mod membarrier {
         LazyLock::force(&REGISTERED);
     }
 
-    /// Whether waiters may rely on publishers of other processes.
+    /// Whether waiters can rely on being woken by publishers in other processes.
     static BETWEEN_PROCESSES: AtomicBool = AtomicBool::new(false);
 
     /// Like [`register`], for a process whose pipelines have stages or producers in other processes. The
@@ -89,8 +89,8 @@ mod membarrier {
         BETWEEN_PROCESSES.store(true, Ordering::Relaxed);
     }
 
-    /// The fence for the side that runs often: one load of a word that hardly ever changes, instead of a real
-    /// fence.
+    /// The fence for the side that runs often. Instead of a real fence, it only loads a word that hardly ever
+    /// changes.
     #[inline(always)]
     pub(crate) fn light_fence() {
         if KERNEL_FENCES.load(Ordering::Relaxed) {
@@ -160,8 +160,8 @@ mod tests {
         }
     }
 
-    /// Repeats Dekker's handshake many times: the two sides never both miss the other's store. On two cores
-    /// without a fence, they do so a few times in a thousand rounds.
+    /// Repeats Dekker's handshake many times, and checks that at least one thread always sees the other's
+    /// store. On two cores without a fence, both threads miss the store a few times per thousand rounds.
     #[test]
     fn fences_let_at_least_one_of_two_threads_see_the_other() {
         const ROUNDS: u32 = 50_000;

@@ -69,8 +69,8 @@ pub trait Barrier<M>: Clone + Send {
         over: &dyn Fn() -> bool,
     ) -> bool {
         let mut registered = false;
-        // One waker is enough, as all words must move: the woken task polls again and waits for the next
-        // word.
+        // One waker is enough, because all words must advance anyway. The woken task polls again and then
+        // waits for the next word.
         self.signals(memory, next, &mut |signal, has_progress| {
             registered = registered || !signal.register(waiter, waker, || over() || has_progress());
         });
@@ -102,8 +102,8 @@ impl<M: Memory> Barrier<M> for Head {
         if !M::Head::MULTI_PRODUCER {
             return memory.head().poll(next, most);
         }
-        // The reader's last batch may have ended in the middle of a published batch. A new search would find
-        // the rest, too, but more slowly.
+        // The reader's last batch may have ended in the middle of a published batch. A new search would also
+        // find the rest of that batch, but the cached word is faster.
         if !progress::plainly_beyond(self.seen, next) {
             self.seen = memory.head().poll(next, most);
         }

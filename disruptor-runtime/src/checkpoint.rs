@@ -1,4 +1,4 @@
-//! Where the stages of this thread would resume if their process died now.
+//! The position at which this thread's stages would resume if their process died now.
 
 use crate::Sequence;
 use crate::memory::AnyMemory;

@@ -103,7 +103,7 @@ impl Counters {
 /// Returns the class of a size: the exponent of the smallest power of two that is at least `size`.
 #[inline(always)]
 fn class(size: usize) -> usize {
-    // x86 finds the highest bit of an odd number, which is never 0, with one instruction.
+    // An odd number is never 0, so x86 can find its highest bit with a single instruction.
     ((((size as u64) << 1).wrapping_sub(1) | 1).ilog2() as usize).min(SIZES - 1)
 }
 

@@ -85,7 +85,7 @@ impl Closed {
         self.failure().map(Failure::cause)
     }
 
-    /// True if the pipeline was halted. Events that weren't handled by then never will be.
+    /// True if the pipeline was halted. Events that weren't handled before the halt will never be handled.
     #[must_use]
     pub fn is_halted(&self) -> bool {
         matches!(&*self.0, Why::Halted)

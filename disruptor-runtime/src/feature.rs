@@ -3,8 +3,8 @@
 /// No type implements this trait. When the `async` feature is off, the async methods are declared in `impl`
 /// blocks that require this trait. The compiler's error then names the missing feature.
 ///
-/// The bound is on the implementations instead of the methods, so that a user's method with the same name is
-/// still found.
+/// The bound is on the `impl` blocks instead of the methods, so that the compiler still finds a user's method
+/// with the same name.
 #[diagnostic::on_unimplemented(
     message = "this method needs the feature `async`",
     label = "needs the feature `async`",

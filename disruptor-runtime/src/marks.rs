@@ -57,7 +57,7 @@ impl Marks {
     pub(crate) fn has(&self, sequence: Sequence) -> bool {
         let words = self.words();
         let bit = sequence as usize & (words.len() * BITS).wrapping_sub(1);
-        // Relaxed: the caller has the sequence from a progress word that was stored after the mark.
+        // Relaxed: the caller read the sequence from a progress word that was stored after the mark.
         words.get(bit / BITS).is_some_and(|word| word.load(Ordering::Relaxed) >> (bit % BITS) & 1 != 0)
     }
 

@@ -87,7 +87,7 @@ impl Present {
             return true;
         }
         // Only the dead process knew where its last gap was, so downstream stages must keep checking for
-        // gaps. They must not find the marks of an earlier lap.
+        // gaps. Clear the marks, so that those stages don't find marks from an earlier lap.
         memory.local(word).withheld.set(next..progress::count(passed), false);
         let passed = passed | HOLES;
         if passed & END != 0 {

@@ -13,8 +13,9 @@ use crate::sync::{Arc, Mutex, lock};
 /// Exports pipelines as Prometheus metrics. Register it with the registry of `prometheus-client`:
 /// `registry.register_collector(Box::new(metrics.clone()))`.
 ///
-/// Use one collector for all pipelines of the process, as a registry accepts each metric name only once.
-/// Clones share their list of pipelines, so you can add and remove pipelines after the registration.
+/// Use one collector for all pipelines of the process, because a registry accepts each metric name only once.
+/// Clones of the collector share one list of pipelines, so you can add and remove pipelines after registering
+/// the collector.
 ///
 /// Everything is read when the registry is encoded, and costs nothing between two scrapes. Each metric is
 /// named `disruptor_…` and has the label `pipeline`; the metrics of stages also have the label `stage`.
@@ -45,8 +46,8 @@ impl Metrics {
     pub fn watch_as(&self, name: impl Into<String>, monitor: Monitor) {
         let name = name.into();
         let mut watched = lock(&self.watched);
-        // The old monitor is dropped without the lock: it may be the last owner of the ring, whose events run
-        // the user's destructors.
+        // The old monitor is dropped after the lock is released. It may be the last owner of the ring, and
+        // dropping the ring's events runs the user's destructors.
         let replaced = match watched.iter_mut().find(|(known, _)| *known == name) {
             Some((_, known)) => Some(std::mem::replace(known, monitor)),
             None => {

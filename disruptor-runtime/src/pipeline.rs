@@ -33,7 +33,7 @@ pub use processes::{PlaceError, Placed};
 ///   implies the declared order.
 /// - Each stage accesses only the parts of an event that it declares. If two stages may run at the same time,
 ///   neither writes a part that the other accesses.
-/// - `Gates` lets a sequence through only after every stage has handled it.
+/// - `Gates` advances past a sequence only after every stage has handled that sequence.
 pub unsafe trait StageSet<M: Memory, W: Wait> {
     /// The pipeline's name.
     const NAME: &'static str = "";
@@ -278,8 +278,8 @@ where
     /// Like [`run`](Self::run), but also passes the pollers to `feed`, as
     /// [`spawn_with_pollers`](Self::spawn_with_pollers) returns them.
     ///
-    /// The pollers that `feed` keeps are dropped when it returns. If it returns or leaks a poller, this call
-    /// waits for that poller to end.
+    /// Pollers that `feed` still owns are dropped when `feed` returns. If `feed` returns or leaks a poller,
+    /// this call waits for that poller to end.
     ///
     /// # Errors
     /// Like [`run`](Self::run).
@@ -298,8 +298,8 @@ where
             // leaked a clone of the producer.
             let close = CloseOnDrop(&*memory);
             start(&*memory, tasks, plan, &mut |thread, body| thread.spawn_scoped(scope, body).map(drop))?;
-            // Moves the producer into its own variable. If it were stored with the pollers, its address could
-            // escape, and the compiler couldn't keep its fields in registers (see `SlowPath`).
+            // Moves the producer into its own variable. If the producer were stored with the pollers, its
+            // address could escape, and the compiler couldn't keep its fields in registers (see `SlowPath`).
             let mut producer = producer;
             let fed = feed(&mut producer, pollers);
             drop(producer);
@@ -368,8 +368,8 @@ where
 
 /// Replaces [`single`] if the macro rejected the declaration. It has the same type and never runs.
 ///
-/// The macro also emits a compile error with the reason. If something hides that error, such as a crate named
-/// `core`, this function causes a compile error itself.
+/// The macro also emits a compile error with the reason. That error can be hidden, for example by a user's
+/// crate named `core`. In that case this function causes a compile error itself.
 ///
 /// # Panics
 /// Always.

@@ -8,9 +8,9 @@ pub(crate) const LINE: usize = 64;
 #[inline(always)]
 pub(crate) fn prefetch(at: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: the instruction is a hint. It reads and writes nothing that a program could observe, and never
-    // faults, whatever the address. The intrinsic fetches for reading, unless the compiler knows that the CPU
-    // has this instruction.
+    // SAFETY: the instruction is a hint. It has no effect that a program could observe, and never faults,
+    // whatever the address. The intrinsic isn't used because it prefetches for reading, unless the compiler
+    // knows that the CPU has this instruction.
     unsafe {
         std::arch::asm!("prefetchw [{}]", in(reg) at, options(nostack, preserves_flags, readonly));
     }

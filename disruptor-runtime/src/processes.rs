@@ -1,5 +1,5 @@
-//! What a pipeline needs so that several processes can run its stages. This is for `disruptor-ipc` and
-//! `disruptor-journal` only.
+//! Support for running a pipeline's stages in several processes. Only `disruptor-ipc` and `disruptor-journal`
+//! should use this module.
 
 use crate::Sequence;
 pub use crate::checkpoint::Checkpoint;
@@ -17,8 +17,8 @@ pub use crate::sync::Futex;
 use crate::sync::{AtomicI64, Ordering};
 pub use crate::tap::{Copies, Held, TapReader, TapWords, TapWriter};
 
-/// Returns true if memory with this layout has room for the words of this number of stages, as this version
-/// of the crate lays them out. Check that before you read a file that any program may have written.
+/// Returns true if memory with this layout has room for this many stages' words, as this version of the crate
+/// lays them out. Call this before you read a file that another program may have written.
 #[must_use]
 pub fn has_stages(layout: &Layout, words: usize) -> bool {
     let end = words.checked_mul(size_of::<StageWords>()).and_then(|bytes| bytes.checked_add(layout.stages));

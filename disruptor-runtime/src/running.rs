@@ -18,7 +18,8 @@ use crate::sync::{Arc, Mutex, PoisonError, thread};
 /// How long a join waits for idle producers before it reports a warning.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// How often a drop checks whether the stages that it waits for still have a live process.
+/// While a `Running` is being dropped, how often it checks that the stages it waits for still have a live
+/// process.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A running pipeline: the handle that [`spawn`](crate::Pipeline::spawn) returns.
@@ -86,9 +87,9 @@ impl<H> Running<H> {
     /// Waits until all producers are dropped and every published event is handled. Returns the handlers, in a
     /// struct with a field for each stage.
     ///
-    /// Drop this thread's producers first, or call [`drain`](Self::drain) instead: otherwise the join waits
-    /// forever. If nothing is published for three seconds, it prints a warning on stderr, or logs one with
-    /// the feature `tracing`.
+    /// Drop this thread's producers first, or call [`drain`](Self::drain) instead. Otherwise the join waits
+    /// forever. If nothing is published for three seconds, the join prints a warning on stderr. With the
+    /// `tracing` feature, it logs the warning instead.
     ///
     /// Handlers live until the join returns them. If a handler owns the sender of a channel, a loop that
     /// reads from that channel therefore doesn't end before the join. To drop such a handler as soon as its
@@ -275,7 +276,8 @@ impl<H> Drop for Running<H> {
             // The threads keep running until the pipeline ends.
             return;
         }
-        // A join takes `collect`. If it is still here, this drop is what ends the pipeline.
+        // A join takes `collect`. If `collect` is still present, no join has run, so this drop ends the
+        // pipeline.
         if self.collect.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
             self.memory.control().leave_without_handle();
         }

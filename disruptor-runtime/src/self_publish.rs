@@ -53,7 +53,7 @@ pub(crate) fn mark_stage(stage: &StageWords, mark: usize) {
 /// poller is currently idle.
 #[inline]
 pub(crate) fn mark_driver(stage: &StageWords, mark: usize) {
-    // The complement of a mark is never another thread's mark, as marks count from 1.
+    // Marks count from 1, so the complement of a mark is never another thread's mark.
     mark_stage(stage, !mark);
 }
 
@@ -74,8 +74,8 @@ pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
     fails(memory, held_back_by(memory, thread_mark(), must_pass))
 }
 
-/// How long a producer waits for a poller that its own thread has driven. The poller may have been moved to
-/// another thread that hasn't used it yet.
+/// How long a producer waits for a poller that the producer's own thread drove last. The producer can't fail
+/// immediately, because the poller may have been moved to another thread that hasn't used it yet.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Like `POLLER_TIMEOUT`, for a poller that hasn't handled any event yet. The thread that will drive it may

@@ -10,8 +10,8 @@ use crate::text_table::table;
 /// A snapshot of a pipeline: its stages, their counters, and the first failure. Print it with `{}`. With the
 /// feature `serde` it can be serialised.
 ///
-/// While the pipeline runs, the values are from slightly different moments: the cursors are read first, and
-/// the number of published events last.
+/// While the pipeline runs, the values are read at slightly different times. The cursors are read first, and
+/// the number of published events is read last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -56,7 +56,8 @@ pub struct StageSnapshot {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum StateSnapshot {
-    /// The pipeline accepts events, or its producers are dropped and it is handling the last events.
+    /// The pipeline accepts events. This state also applies while it handles the last events after all
+    /// producers were dropped.
     Running,
     /// The pipeline accepts no more events, because it is being drained or a stage failed. It still handles
     /// the published events.

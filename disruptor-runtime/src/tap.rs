@@ -28,7 +28,7 @@ pub struct TapWords {
     joins: AtomicU32,
     /// Not 0 if observers may sleep on `moved`.
     sleepers: AtomicU32,
-    /// The tap writes the positions below this without checking for new seats.
+    /// The tap may write every position below this value without checking for newly taken seats.
     reach: AtomicI64,
     moved: Futex,
 }
@@ -239,7 +239,7 @@ impl TapReader {
         let Some((index, limit)) = seat else { return Self { next, seat: None } };
         let held = &copies.seats[index];
         let limit = limit.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX);
-        // Relaxed: the next store publishes it.
+        // Relaxed: the next store publishes this write.
         held.limit.store(limit, Ordering::Relaxed);
         // Release: pairs with `Held::next`.
         held.next.store(next.max(now - copies.slots), Ordering::Release);
@@ -296,7 +296,8 @@ impl TapReader {
     fn hold(&mut self, copies: Copies<'_>) {
         let Some(seat) = self.seat else { return };
         let moved = |next| (next != FREE).then_some(self.next);
-        // Release: pairs with `Held::next`, after which the tap overwrites what was read.
+        // Release: pairs with `Held::next`. After that load, the tap may overwrite the copies that this
+        // observer has read.
         if copies.seats[seat].next.fetch_update(Ordering::Release, Ordering::Relaxed, moved).is_err() {
             self.seat = None;
         }

@@ -84,8 +84,7 @@ impl<const STAGE: usize> PollerGate<STAGE> {
     /// Returns the poller's word or, if the poller is released, the published position.
     fn word<M: Memory>(memory: &M) -> i64 {
         let words = memory.stage(STAGE);
-        // Acquire: pairs with the Release of the poller, and of the threads that have advanced the word
-        // below.
+        // Acquire: pairs with the poller's Release store, and with the Release in the `fetch_max` below.
         let mut floor = words.word.load(Ordering::Acquire);
         if floor & END == 0 || !words.cold.is_released() {
             return floor;

@@ -23,7 +23,7 @@ pub(crate) struct Progress {
     pub(crate) users: usize,
     /// No users are left, and no new user can enter.
     pub(crate) ended: bool,
-    /// The number of threads that are dropping events.
+    /// The number of threads that are currently dropping events.
     pub(crate) dropping: usize,
     /// The slots whose events were dropped, one bit each; empty if there are none.
     pub(crate) emptied: Vec<u64>,

@@ -56,7 +56,7 @@ pub struct Control {
     ended: Condvar,
     /// The threads of stages that were added while the pipeline runs, each with the id of its stage.
     added: Mutex<Vec<(u64, thread::JoinHandle<()>)>>,
-    /// Why the pipeline ended, if no stage failed and no call ended it.
+    /// Why the pipeline ended, unless the cause was a stage failure or an explicit call.
     end_cause: Mutex<Option<EndCause>>,
     /// Number of events that were offered and dropped because the ring was full.
     dropped: Tally,
@@ -225,8 +225,8 @@ impl Control {
         // Relaxed: a count that orders no other data.
         let before = self.dropped.fetch_add(count as u64, Ordering::Relaxed);
         let after = before + count as u64;
-        // Reports the first drop, and then each time the count doubles, because a feed may drop events at any
-        // rate.
+        // Reports the first drop, and then each time the count doubles. Reporting every drop could flood the
+        // log.
         if has_doubled(before, after) {
             self.reports.send(Report::Dropped(after));
         }
@@ -311,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    /// A thread that waits for a stage doesn't wait for the next stage that uses the same word.
+    /// A thread that waits for a stage to end must not also wait for a later stage that reuses the same word.
     #[test]
     fn reused_word_counts_as_another_start() {
         const ROW: StageRow = StageRow { name: "work", after: &[], gates: true, access: &[], workers: 1 };

@@ -32,7 +32,8 @@ struct Seen {
 }
 
 /// Announces the producers' gaps to downstream stages, for one lap of the ring after the last gap. Declared
-/// stages use `Place::note_gaps` for this, which works only for stages that always wait for the producers.
+/// stages use `Place::note_gaps` instead, but that method works only for stages that always wait directly for
+/// the producers.
 #[derive(Clone, Debug, Default)]
 struct GapFlag {
     flag: i64,

@@ -1,6 +1,6 @@
 //! Boxes that erase the types of handlers, wait strategies and policies, for pipelines built at run time. A
-//! stage calls its handler through the box once per slice of a batch. The calls for single events within the
-//! slice are direct.
+//! stage makes one indirect call through the box for each slice of a batch. Within a slice, the handler is
+//! called directly for each event.
 
 use std::any::Any;
 
@@ -87,7 +87,7 @@ pub(super) struct Boxed<E>(BoxedSlot<E>);
 pub(super) struct BoxedSlot<E> {
     inside: Box<dyn Erased<E>>,
     is_there: bool,
-    /// Stands in for the handler, whose type is unknown here. Nothing uses it.
+    /// An unused placeholder for the handler, whose type is unknown here.
     handler: (),
 }
 

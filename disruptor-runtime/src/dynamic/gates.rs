@@ -1,8 +1,8 @@
 //! The gates of a pipeline that is built at run time: the progress words that hold back its producers. The
 //! list changes while the pipeline runs.
 //!
-//! Producers read the list under a lock, and only when they have used up their known free slots, or completed
-//! a lap of the ring. Changes are safe for these reasons:
+//! Producers read the list under a lock. They read it only when they have used up their known free slots, or
+//! have completed a lap of the ring. Changing the list is safe for these reasons:
 //!
 //! - A producer's limit is at most the lowest gate plus the size of the ring, and is computed while the list
 //!   is locked. No gate is ahead of the contiguously published events.
@@ -56,8 +56,8 @@ impl GateList {
         seen: &mut Vec<i64>,
     ) -> i64 {
         if self.gates.is_empty() {
-            // No stage handles events, so everything published without a gap may be overwritten. A claim that
-            // is still being written holds back the producers that would lap it.
+            // There are no stages, so all contiguously published events may be overwritten. A claim that is
+            // still being written blocks the producers that would lap it.
             let word = self.published(memory);
             self.floor = progress::count(word);
             return word;
@@ -102,7 +102,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
         let mut list = lock(&self.gates);
         let from = progress::count(list.published(self));
         for &word in own {
-            // Release: pairs with the Acquire loads of this word. No list contains it yet.
+            // Release: pairs with the Acquire loads of this word. The word isn't in any list of gates yet.
             self.stage(word).word.store(from, Ordering::Release);
         }
         gates.iter().for_each(|word| list.add(*word));

@@ -5,8 +5,8 @@ use super::registry::Joined;
 use crate::memory::{Memory, wake_all};
 use crate::publication::Publication;
 
-/// Removes a new stage when dropped, unless the stage has started. The OS may fail to start its threads, and
-/// the user's code may panic before that.
+/// A guard that removes a new stage when dropped, unless the stage has started. This is needed because the OS
+/// may fail to start the stage's threads, or user code may panic before they start.
 pub(super) struct Joining<'a, E: Send + Sync, P: Publication> {
     memory: &'a Dynamic<E, P>,
     joined: &'a Joined,
@@ -30,8 +30,8 @@ impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
         // identifies by its word. The stage's start was cancelled.
         memory.cold().control.threads_of(joined.id).into_iter().for_each(|thread| drop(thread.join()));
         let mut registry = memory.registry();
-        // The stage has handled nothing, and no stage waits for it. The words that it should have waited for
-        // become gates instead.
+        // The stage has handled no events, and no stage waits for it. The words of its upstream stages become
+        // gates in its place.
         let upstreams = registry.upstreams(joined.id);
         for &word in &joined.words {
             memory.replace_gate(word, &upstreams, || ());

@@ -65,7 +65,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
     }
 
     /// Returns the stages and their order. Draw them with `{}`, `to_mermaid()` or `to_dot()`. Each distinct
-    /// topology that is requested stays allocated for the life of the process.
+    /// topology that this method returns stays allocated for the life of the process.
     #[must_use]
     pub fn topology(&self) -> &'static Topology {
         self.memory.cold().control.stage_list.topology()

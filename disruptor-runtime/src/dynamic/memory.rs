@@ -31,7 +31,7 @@ pub struct Dynamic<E, P> {
 
 /// The data that the stage loops read and that never changes.
 struct Hot<E> {
-    /// Dropped by hand, because the end of the pipeline may have emptied slots already.
+    /// Dropped manually, because some slots may already have been emptied when the pipeline ended.
     slots: Box<[UnsafeCell<E>]>,
     stages: Box<[StageWords]>,
     local: Box<[LocalWords]>,

@@ -68,11 +68,11 @@
 //!
 //! # Costs
 //!
-//! For each batch, a stage pays for two indirect calls, loads of the ring's size and address, and a scan of
-//! its list of upstream stages. There is no cost per event, unless its handler is [boxed](Stage::boxed). A
-//! producer takes a lock when it has used up its known free slots; a single producer also takes it once per
-//! lap of the ring. If any stage has a blocking wait strategy, all stages send wake-ups. Events must be
-//! `Sync`, and stages are never fused. The page `docs/library/builder.md` of the repository has measurements.
+//! For each batch, a stage makes two indirect calls, loads the ring's size and address, and scans its list of
+//! upstream stages. There is no extra cost per event, unless the handler is [boxed](Stage::boxed). A producer
+//! takes a lock when it has used up its known free slots. A single producer also takes the lock once per lap
+//! of the ring. If any stage has a blocking wait strategy, all stages send wake-ups. Events must be `Sync`,
+//! and stages are never fused. See `docs/library/builder.md` in the repository for measurements.
 //!
 //! Stage names and requested topologies are interned for the life of the process. A pipeline that keeps
 //! adding stages under new names therefore keeps using more memory.

@@ -118,8 +118,8 @@ impl Registry {
         })
     }
 
-    /// Returns the current stages and their order, for drawings and monitors. Each distinct topology that is
-    /// requested stays allocated for the life of the process.
+    /// Returns the current stages and their order, for drawings and monitors. Each distinct topology that
+    /// this method returns stays allocated for the life of the process.
     pub(crate) fn topology(&self) -> &'static Topology {
         let graph = self.graph();
         // The check normally finds no errors, because new stages are checked when they are added, and no

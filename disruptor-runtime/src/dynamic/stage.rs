@@ -81,8 +81,9 @@ impl<E: 'static> Stage<E> {
         Self::of(name, true, Role::One(Boxed::new(ByMut::new(given(handler)))))
     }
 
-    /// Creates a stage with several workers, each on its own thread. Each event goes to one worker:
-    /// round-robin, unless [`by_key`](Self::by_key) is set. Downstream stages wait for all workers.
+    /// Creates a stage with several workers, each on its own thread. Each event goes to one worker. Events
+    /// are distributed round-robin, unless [`by_key`](Self::by_key) is set. Downstream stages wait for all
+    /// workers.
     pub fn pool<H>(name: impl Into<String>, workers: impl IntoIterator<Item = H>) -> Self
     where
         H: Handler<E> + Send + 'static,

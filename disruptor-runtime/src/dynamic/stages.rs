@@ -213,8 +213,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         }
         let joined = registry.join(&[new_stage(stage, &after)], &[]).map_err(AddError::Refused)?;
         let Some(joined) = joined.into_iter().next() else { unreachable!("one stage was added") };
-        // Its upstream stages remain gates: they may not have reached the sequence at which the new stage
-        // begins.
+        // The new stage's upstream stages remain gates, because they may not have reached the sequence at
+        // which the new stage begins.
         let from = self.memory.add_gates(&joined.words, &joined.words);
         Ok((joined, from))
     }
@@ -260,7 +260,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         labels.iter().for_each(|label| control.leave_plan(label));
         let threads = control.threads_of(id);
         if limit.is_none() {
-            // With a limit, this doesn't join the threads: their destructors may take longer.
+            // With a timeout, the threads aren't joined, because their destructors may take longer than the
+            // timeout.
             threads.into_iter().for_each(|thread| drop(thread.join()));
         }
         Ok(Handlers::of(&mut member))
@@ -324,8 +325,8 @@ struct Leaving {
     id: u64,
     stage: &'static str,
     words: Vec<usize>,
-    /// The launch numbers of its threads, which distinguish them from earlier or later threads on the same
-    /// words.
+    /// The launch numbers of the stage's threads. These numbers distinguish the threads from earlier or later
+    /// threads that use the same words.
     starts: Vec<(usize, u64)>,
 }
 

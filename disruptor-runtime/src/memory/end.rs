@@ -1,5 +1,5 @@
-//! The end of a pipeline: when no stage will handle events any more, and what happens to the events in the
-//! ring.
+//! The end of a pipeline. This module detects when no stage will handle events any more, and then drops the
+//! events in the ring.
 //!
 //! An event may own something that a thread waits for, such as the sender of a reply. That thread may also
 //! own the producer, which keeps the ring alive. The events are therefore dropped when the last stage has
@@ -31,7 +31,7 @@ pub(crate) fn leave<M: Memory>(memory: &M) {
     check(memory);
 }
 
-/// Ends the pipeline if no stage is left and it accepts no more events. Call this whenever either condition
+/// Ends the pipeline if it has no stages left and accepts no more events. Call this whenever either condition
 /// becomes true.
 pub(crate) fn check<M: Memory>(memory: &M) {
     if memory.takes_events() {
@@ -47,7 +47,7 @@ pub(crate) fn check<M: Memory>(memory: &M) {
     progress.dropping += 1;
     drop(progress);
     if needs_drop::<M::Event>() {
-        // The thread that closes the pipeline sets the state first, and may not have closed the head yet.
+        // The closing thread sets the state before it closes the head, so the head may still be open.
         memory.head().close();
         if !drop_events(memory) {
             // An event that is being published right now may not be visible yet; see `published`.
@@ -116,8 +116,8 @@ fn drop_events<M: Memory>(memory: &M) -> bool {
     all
 }
 
-/// Drops the events in the given slots, out of a group of 64, unless they were already dropped. It holds no
-/// lock while it does so, because their destructors may call into the pipeline.
+/// Drops the events in the given slots, out of a group of 64, unless they were already dropped. No lock is
+/// held during the drops, because the events' destructors may call into the pipeline.
 fn drop_slots<M: Memory>(memory: &M, word: usize, slots: u64) {
     let mut taken = memory.cold().control.end.take(memory.ring(), word, slots);
     while taken != 0 {
@@ -172,7 +172,7 @@ pub(crate) unsafe fn drop_rest<E>(slots: *mut [UnsafeCell<E>], end: &End) {
     }
 }
 
-/// Guard: counts a stage that is about to start as one that may touch events.
+/// A guard that counts a starting stage among the stages that may access events.
 pub(crate) struct Entering<'a, M: Memory>(&'a M);
 
 impl<'a, M: Memory> Entering<'a, M> {

@@ -102,8 +102,8 @@ pub unsafe trait Memory: AnyMemory {
         &self.stages()[word]
     }
 
-    /// Returns the slot of a sequence; only the low bits of `index` matter. The later slots, up to the end of
-    /// the ring, may be reached through the same pointer.
+    /// Returns the slot of a sequence. Only the low bits of `index` matter. The returned pointer is also
+    /// valid for the following slots, up to the end of the ring.
     #[inline(always)]
     fn slot(&self, index: usize) -> *mut Self::Event {
         let slots = self.slots();
@@ -183,7 +183,7 @@ struct SharedPart<E, P, const N: usize, const S: usize> {
     stages: [StageWords; S],
     /// Whether anybody waits for the producers.
     published: CachePadded<Waiting>,
-    /// Dropped by hand, as the end of the pipeline may have emptied some slots.
+    /// Dropped manually, because some slots may already have been emptied when the pipeline ended.
     ring: CachePadded<ManuallyDrop<[UnsafeCell<E>; N]>>,
 }
 
@@ -325,7 +325,7 @@ impl<E, P: Publication, const N: usize, const S: usize> SharedPart<E, P, N, S> {
 impl<E, P, const N: usize, const S: usize> Drop for RingMemory<E, P, N, S> {
     fn drop(&mut self) {
         let slots: &mut [UnsafeCell<E>] = &mut **self.shared.ring;
-        // SAFETY: these are the slots that `end` belongs to, and nobody else has the memory any more.
+        // SAFETY: these are the slots that `end` belongs to, and no other reference to the memory is left.
         unsafe { drop_rest(slots, &self.cold.control.end) };
         self.leave_segment();
     }

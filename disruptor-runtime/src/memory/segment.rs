@@ -46,8 +46,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
             let () = Self::RING_IS_A_POWER_OF_TWO;
             let () = Self::RING_IS_COUNTABLE;
         }
-        // After an error or a panic, it isn't known which pages back the allocation, so in that case it is
-        // never freed.
+        // After an error or a panic, it is unknown which pages back the allocation. In that case the
+        // allocation is leaked.
         let mut core = ManuallyDrop::new(Arc::<Self>::new_uninit());
         let place = Arc::get_mut(&mut core).expect("nobody else has it yet").as_mut_ptr();
         // SAFETY: `place` is valid for writes of a whole `RingMemory`. The shared part occupies whole pages,
@@ -86,8 +86,8 @@ impl<E, P, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     }
 }
 
-/// Returns the first failure in any process, if other processes use the pipeline. This process may see that a
-/// stage has ended before it has been notified of the failure.
+/// If other processes use the pipeline, returns the first failure in any process. This is needed because this
+/// process may see that a stage has ended before it is notified of the failure.
 pub(crate) fn shared_failure(memory: &dyn AnyMemory) -> Option<Failure> {
     let (text, error) = memory.segment()?.failure()?;
     let FailureText { stage, sequence, thread, panic, cause } = text;

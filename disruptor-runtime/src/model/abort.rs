@@ -87,7 +87,8 @@ fn dropping_a_producer_ends_its_leaked_claim() {
     });
 }
 
-/// Waits until the only stage has handled everything below `next`, without an action that could wake it.
+/// Waits until the only stage has handled every event below `next`. This does nothing that could wake the
+/// stage.
 fn until_handled<const STAGES: usize>(model: &Model<crate::publication::Multi<2>, STAGES>, next: i64) {
     while crate::progress::count(model.0.stage(0).word.load(Ordering::Acquire)) < next {
         thread::yield_now();

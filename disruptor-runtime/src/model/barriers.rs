@@ -54,7 +54,7 @@ fn the_producer_waits_for_both_of_its_gates() {
     });
 }
 
-/// In this diamond the last stage writes.
+/// A diamond topology in which the last stage writes.
 #[test]
 fn a_stage_after_two_others_waits_for_both() {
     check(1, || {

@@ -88,7 +88,7 @@ fn a_stage_and_its_producer_wake_each_other() {
     });
 }
 
-/// The last stage and the producer wait at the same signal as the second stage.
+/// The last stage and the producer both wait at the second stage's signal.
 #[test]
 fn a_stage_wakes_the_stage_after_it() {
     check(2, || {
@@ -168,8 +168,8 @@ fn a_skipped_stage_passes_on_every_event() {
     });
 }
 
-/// The process of the first stage has died, which ends the pipeline. The second stage and the producer are
-/// parked.
+/// The process of the first stage has died, which ends the pipeline while the second stage and the producer
+/// are parked.
 #[test]
 fn the_end_of_a_dead_stage_reaches_all_that_wait() {
     check(2, || {

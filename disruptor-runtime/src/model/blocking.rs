@@ -1,7 +1,8 @@
 //! Parking and waking: no wake-up is lost.
 //!
-//! The wait strategies park after their first failed poll, so only a wake-up lets them continue. After a lost
-//! wake-up a thread waits forever, which loom reports. Time doesn't pass in a model, so no wait times out.
+//! The wait strategies park after their first empty poll, so threads continue only after a wake-up. If a
+//! wake-up is lost, a thread waits forever, and loom reports that. Time doesn't pass in a model, so no wait
+//! times out.
 //!
 //! Bounds: a ring of two slots, and two or three events. The models cover each edge on which a thread can
 //! park: from producer to stage, from stage to stage, and from stage to producer. Each edge has one thread
@@ -24,7 +25,7 @@ fn parks() -> Blocking {
     Blocking::after(0)
 }
 
-/// The stage parks until the cursor moves, and the producer until the stage moves.
+/// The stage parks until the cursor advances, and the producer parks until the stage advances.
 #[test]
 fn a_stage_and_its_producer_wake_each_other() {
     check(3, || {
@@ -55,7 +56,7 @@ fn a_stage_and_its_producer_wake_each_other_with_lite_blocking() {
     });
 }
 
-/// The second stage parks until the first one moves.
+/// The second stage parks until the first stage advances.
 #[test]
 fn a_stage_wakes_the_stage_after_it() {
     check(2, || {
@@ -123,7 +124,7 @@ fn claim_wakes_a_thread_that_dozes() {
     });
 }
 
-/// The third event finds the ring full if the stage has missed the first two.
+/// If the stage has missed the first two events, the ring is full when the third event is published.
 #[test]
 fn stage_that_dozes_handles_every_event() {
     check(1, || {

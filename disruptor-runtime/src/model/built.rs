@@ -38,8 +38,8 @@ fn poll(poller: &mut Poller<Event>, most: usize) -> Vec<u64> {
     seen
 }
 
-/// The producer waits for two pollers. One is dropped before it has handled an event, and the producer
-/// continues with the other.
+/// The producer waits for two pollers. One poller is dropped before it has handled an event, and the producer
+/// then waits only for the other poller.
 #[test]
 fn a_released_poller_does_not_hold_back_the_producer() {
     check(1, || {

@@ -128,8 +128,8 @@ fn producers_without_stages_do_not_write_to_the_same_slot() {
     });
 }
 
-/// One producer is preempted between reading the published sequence and storing it, while the other goes
-/// around the ring.
+/// One producer is preempted between reading the published sequence and storing it. Meanwhile the other
+/// producer completes a lap of the ring.
 #[test]
 fn the_known_published_sequence_never_decreases() {
     check(1, || {
@@ -259,7 +259,7 @@ fn a_producer_waits_for_the_stage_before_a_released_poller() {
     });
 }
 
-/// Either the poller has seen the gap or the downstream stage sees it itself.
+/// The gap must be detected either by the poller, or by the downstream stage itself.
 #[test]
 fn stages_after_a_released_poller_omit_gaps() {
     check(1, || {

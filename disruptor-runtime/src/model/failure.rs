@@ -1,5 +1,5 @@
-//! Failing stages: upstream stages handle everything, downstream stages stop where the stage failed, and
-//! producers get the reason.
+//! When a stage fails, upstream stages handle every published event, downstream stages stop where the stage
+//! failed, and producers get the reason.
 //!
 //! Bounds: a ring of two slots, two stages, and one or two producers that publish until the pipeline closes.
 //! The wait strategies park, so loom detects a shutdown that fails to wake a thread.
@@ -29,7 +29,7 @@ fn a_failure_ends_later_stages_and_the_producer() {
         assert!(closed.failure().is_some_and(|failure| failure.sequence() == 1), "{closed}");
         drop(producer);
         assert_eq!(read(fails), [1, 2]);
-        // If both events came as one batch, neither counts as handled.
+        // If both events arrived in one batch, neither counts as handled.
         assert!([1].starts_with(&read(behind)));
         assert_eq!(model.failure().expect("it failed").stage(), "a");
     });

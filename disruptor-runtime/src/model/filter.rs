@@ -1,4 +1,4 @@
-//! Withheld events: downstream stages see all other events, but not these.
+//! Checks that downstream stages see every event except the withheld events.
 //!
 //! Bounds: one producer, a filter, one or two downstream stages, a ring of two slots, and two events. A
 //! downstream stage sees the filter's progress either for one event at a time, or for both events at once.

@@ -48,8 +48,8 @@ fn a_refused_try_publish_leaves_no_gap() {
     });
 }
 
-/// If a stage continued any earlier, a late stamp could be mistaken for the stamp of another producer's later
-/// event in the same slot.
+/// If a stage continued before the batch was fully stamped, a late stamp could be mistaken for the stamp of
+/// another producer's later event in the same slot.
 #[test]
 fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     check(2, || {

@@ -46,7 +46,7 @@ fn a_batch_is_published_as_a_whole() {
     });
 }
 
-/// `try_publish` fails until the stage has handled the slot's last event, but not forever.
+/// `try_publish` fails until the stage has handled the slot's previous event, and must succeed eventually.
 #[test]
 fn try_publish_succeeds_once_the_stage_has_freed_a_slot() {
     check(3, || {
@@ -71,7 +71,7 @@ fn publish_each_loses_no_event_with_a_room_check_per_two_events() {
     each_by::<2>();
 }
 
-/// The fast path needs room for one event only, so it also runs in reused slots.
+/// Here the fast path needs room for only one event, so it is also taken for reused slots.
 #[test]
 fn publish_each_loses_no_event_with_a_room_check_per_event() {
     each_by::<1>();
@@ -97,7 +97,7 @@ fn publish_batches_loses_no_event_with_a_room_check_per_two_batches() {
     batches_by::<2>();
 }
 
-/// The fast path needs room for one batch only, so it also runs in reused slots.
+/// Here the fast path needs room for only one batch, so it is also taken for reused slots.
 #[test]
 fn publish_batches_loses_no_event_with_a_room_check_per_batch() {
     batches_by::<1>();

@@ -1,4 +1,4 @@
-//! Drains and halts from another thread, while a producer publishes, waits for a slot or does nothing.
+//! Another thread drains or halts the pipeline while a producer is publishing, waiting for a slot, or idle.
 //!
 //! Bounds: a ring of two slots, one producer (two in models that test their claims), one stage, up to three
 //! events, and one thread that ends the pipeline. The wait strategies park, so that loom detects a shutdown
@@ -32,8 +32,8 @@ fn events_published_before_a_drain_are_handled() {
     });
 }
 
-/// The close can come at any time, even between the producer's read of the gates and its claim, and the
-/// producer must not undo it.
+/// The close can happen at any time, even between the producer's read of the gates and its claim. The
+/// producer must not undo the close.
 #[test]
 fn a_drain_ends_the_wait_of_a_producer() {
     check(2, || {

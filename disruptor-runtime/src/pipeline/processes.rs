@@ -192,7 +192,7 @@ where
     }
 
     /// Starts the stages of this process, and returns the producer. If an earlier producer's process has
-    /// died, the new producer resumes after the last event that the old one published.
+    /// died, the new producer resumes after the last event that the dead producer published.
     ///
     /// # Safety
     /// No other process runs any of these stages, or has a producer.

@@ -5,7 +5,8 @@ use super::machine::{Core, Machine};
 /// The chosen cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Choice {
-    /// One core for each thread to pin, as long as there are enough.
+    /// The core for each thread to pin. The list is shorter than the number of threads if there are too few
+    /// cores.
     pub(crate) cores: Vec<usize>,
     /// The cores on which the unpinned threads may run. These are the free cores except the producer's, or
     /// all usable cores if no core is free. Isolated cores are excluded, because the scheduler doesn't
@@ -18,7 +19,7 @@ pub(crate) struct Choice {
 ///
 /// The order of preference is:
 ///
-/// 1. a core whose hardware the producer doesn't share;
+/// 1. a core that doesn't share a physical core with the producer;
 /// 2. an isolated core;
 /// 3. the first hardware thread of a core, before its siblings;
 /// 4. the producer's NUMA node, then its last-level cache;
@@ -62,9 +63,9 @@ pub(crate) fn choose(
     Choice { cores, shared: if left.is_empty() { common } else { left } }
 }
 
-/// Limits the `usable` cores to the number that a CPU quota allows: the producer's core, the `taken` cores,
-/// and the best of the others. Threads on more cores would use up the quota early, and the kernel would then
-/// throttle all of them.
+/// Limits the `usable` cores to the number that a CPU quota allows. The result consists of the producer's
+/// core, the `taken` cores, and the best of the remaining cores. With more cores, the threads would use up
+/// the quota early, and the kernel would throttle all of them.
 pub(crate) fn within_quota(
     quota: usize,
     machine: &Machine,

@@ -24,6 +24,6 @@ pub(crate) use threads::{
 /// The valid real-time priorities on Linux.
 pub(crate) const PRIORITIES: std::ops::RangeInclusive<u8> = 1..=99;
 
-/// The valid stack sizes of a stage's thread, in bytes. The smallest has room for a small handler and the
-/// report of its panic.
+/// The valid stack sizes of a stage's thread, in bytes. The minimum is enough to run a small handler and to
+/// report a panic in it.
 pub(crate) const STACK_SIZES: std::ops::RangeInclusive<usize> = 64 << 10..=1 << 40;

@@ -59,8 +59,9 @@ impl Allowed {
     }
 }
 
-/// Returns the reachable cores, and the quota if there is one. Starts a thread that requests every core and
-/// then reads back its mask, which works for all kinds of cgroups and containers.
+/// Returns the reachable cores, and the CPU quota if there is one. To find the cores, this starts a thread
+/// that requests every core and then reads back its affinity mask. That method works for all kinds of cgroups
+/// and containers.
 fn reachable() -> (Option<Vec<usize>>, Option<usize>) {
     let all: Vec<_> = (0..MAX_CORES).collect();
     let ask = thread::Builder::new().name("cores".into()).spawn(move || {

@@ -116,8 +116,8 @@ pub(crate) fn adopt_cores(
     }
 }
 
-/// Removes all cores, with a warning, if the OS can't pin threads, so that pipelines that name cores still
-/// run.
+/// If the OS can't pin threads, clears all core assignments and adds a warning. Pipelines that name cores can
+/// then still run.
 pub(crate) fn unpin_if_unsupported(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
     if !PINS {
         unpin(threads, warnings);

@@ -133,7 +133,7 @@ unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledSta
         let wakes = (wait, F::WAKE);
         let memory = plan.shared_memory();
         let is_wanted = plan.polls(word, Role::Poller(<W as Waiters>::WAKE, on_drop == OnDrop::Release));
-        // The word is stable only once no other process has the poller, or skips events on its behalf.
+        // The word is stable only once no other process owns the poller or is skipping events on its behalf.
         if !is_wanted || memory.cold().segment.as_ref().is_some_and(|ring| !ring.take_poller(word)) {
             return Poller::unavailable(memory, word, B::default(), wakes, view, (on_drop, Why::Elsewhere));
         }

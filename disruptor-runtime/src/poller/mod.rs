@@ -152,8 +152,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
 
     /// Returns a handle whose polls handle at most `events` events each.
     pub fn take(&mut self, events: usize) -> Take<'_, M, B, W, V> {
-        // No more events than the ring's size are ever available, and a larger number might overflow a
-        // sequence.
+        // Caps the limit at the ring size. More events are never available, and a larger number might
+        // overflow a sequence.
         let most = events.min(self.memory.ring());
         Take::new(self, most)
     }
@@ -312,8 +312,8 @@ impl<M: Memory, B: Barrier<M>, W, V> Poller<M, B, W, V> {
     }
 }
 
-/// Advances the poller past the events that its closure has handled, however the closure ended. While it
-/// exists, this thread is marked as the stage's thread.
+/// A guard that advances the poller past the events that its closure has handled, even if the closure failed
+/// or panicked. While the guard exists, this thread is marked as the stage's thread.
 struct Commit<'a, M: Memory, B: Barrier<M>, W, V> {
     poller: &'a mut Poller<M, B, W, V>,
     done: Sequence,

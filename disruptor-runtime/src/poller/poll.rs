@@ -11,8 +11,8 @@ use crate::failure::BoxError;
 /// What a poll has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Poll {
-    /// This many events were handled. It is 0 if the available slots were all aborted claims, which needs
-    /// several producers.
+    /// This many events were handled. The number is 0 if all available slots were aborted claims, which can
+    /// happen only with several producers.
     Handled(usize),
     /// There are events, but the poller's upstream stages haven't handled them yet.
     Gated,
@@ -37,7 +37,8 @@ pub enum PollError {
         /// The poller.
         poller: &'static str,
     },
-    /// The closure failed. The events before this one count as handled; this one is redelivered.
+    /// The closure failed on an event. The earlier events count as handled, and the failed event is
+    /// redelivered.
     #[error("the poller `{poller}` failed at sequence {sequence}: {error}")]
     Failed {
         /// The poller.
@@ -50,8 +51,8 @@ pub enum PollError {
     },
 }
 
-/// What a poller's closure may return: nothing; a [`ControlFlow`], to stop after this event; or a `Result` of
-/// either.
+/// The return type of a poller's closure. The closure may return `()`, a [`ControlFlow`] that can stop the
+/// poll after this event, or a `Result` of either.
 pub trait Polled {
     /// Returns whether to continue.
     ///

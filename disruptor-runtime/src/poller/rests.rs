@@ -24,14 +24,15 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[must_use]
     pub fn rests(&self) -> Rests {
         let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
-        // A dedicated polling thread handles events one call at a time, so it gains less from each rest.
+        // A dedicated polling thread makes one call per event, so it gains less from each rest than a stage
+        // does.
         let source = source.with_gain(1.1);
         Rests { pause: AdaptivePause::new(&self.wait, source), source }
     }
 
-    /// Waits for at most `limit` until there are events or the stream ends, and handles none. The compiler
-    /// can inline the closure of a following [`poll`](Self::poll) into its loop, which it can't do for
-    /// [`poll_within`](Self::poll_within).
+    /// Waits for at most `limit` until events are available or the stream ends, but handles no events. The
+    /// compiler can inline the closure of a following [`poll`](Self::poll) into the event loop, which it
+    /// can't do for [`poll_within`](Self::poll_within).
     #[doc(hidden)]
     pub fn wait_within(&mut self, limit: Duration) {
         let begun = Instant::now();

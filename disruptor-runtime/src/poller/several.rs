@@ -54,9 +54,9 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     ///
     /// # Errors
     /// [`PollError::Failed`] as soon as `handle` fails. [`PollError::Closed`] once all pollers are closed, or
-    /// if there are no pollers; until then, the open pollers continue. The error reports the first pipeline
-    /// failure if there was one, or else the reason why a pipeline ended before the end of its stream. A
-    /// timeout is not an error: the result is [`Poll::Idle`] or [`Poll::Gated`].
+    /// if the list is empty. Until then, the pollers that are still open continue. The `Closed` error reports
+    /// the first pipeline failure. If no pipeline has failed, it reports why a pipeline ended before the end
+    /// of its stream. A timeout is not an error: the result is [`Poll::Idle`] or [`Poll::Gated`].
     ///
     /// # Panics
     /// The same as [`poll`](Self::poll).

@@ -9,8 +9,8 @@ use crate::error::BatchError;
 use crate::memory::{AnyMemory, Memory};
 use crate::publication::Publication;
 
-/// A single producer checks for room, and for a close, once per this many batches. 8, 16 and 32 were about
-/// equally fast (docs/operating/tuning.md).
+/// A single producer checks for room, and for a close, once per this many batches. In measurements, the
+/// values 8, 16 and 32 were about equally fast (docs/operating/tuning.md).
 const BATCHES_PER_CHECK: usize = 16;
 
 /// The ring must have room for this many groups of `BATCHES_PER_CHECK` batches. In a smaller ring, the
@@ -18,9 +18,9 @@ const BATCHES_PER_CHECK: usize = 16;
 const CHECKS_PER_RING: usize = 8;
 
 impl<Types: ProducerTypes> Producer<Types> {
-    /// Publishes `count` events in batches of `size`. It calls `write` with each batch and the index of its
-    /// first event, and makes the batch visible before it writes the next one. The last batch holds the rest.
-    /// `count` may exceed the ring; while the ring is full this waits, as
+    /// Publishes `count` events in batches of `size`. Calls `write` with each batch and the index of its
+    /// first event, and makes each batch visible before writing the next. The last batch may be smaller.
+    /// `count` may exceed the ring size. While the ring is full, this method waits, as
     /// [`publish_batch`](Self::publish_batch) does.
     ///
     /// This method is equivalent to a loop over `publish_batch`, but needs fewer instructions if there is one

@@ -27,8 +27,8 @@ use crate::memory::Memory;
 /// If a claim is leaked ([`std::mem::forget`]), its producer aborts it when the producer next claims slots or
 /// is dropped.
 ///
-/// A slot still holds the contents of its previous event; anything that you don't overwrite is published
-/// unchanged.
+/// A slot still holds the contents of its previous event. Any field that you don't overwrite is published
+/// with its old value.
 ///
 /// `P` is the type of the producer: `Claim<'_, OrdersProducer>` for a pipeline declared as `pub struct
 /// Orders;`.

@@ -167,7 +167,8 @@ impl<Types: ProducerTypes> Room<'_, Types> {
             let must_pass = producer.on_slow_path(|slow| slow.must_pass(slow.claimant.next, *count));
             let head = producer.memory.head();
             let over = || wait::must_not_park::<Types::Wait>() || head.is_closed();
-            // If nothing was registered, the stages have moved on or the pipeline was closed: try again.
+            // If no waker was registered, the stages have advanced or the pipeline was closed, so retry the
+            // claim.
             if producer.cold.gates.register(&**producer.memory, must_pass, (waiter, context.waker()), &over) {
                 return Poll::Pending;
             }

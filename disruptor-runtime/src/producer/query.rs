@@ -10,8 +10,8 @@ use crate::publication::Publication;
 
 /// These methods return snapshots: stages and other producers may have moved on by the time you read them.
 impl<Types: ProducerTypes> Producer<Types> {
-    /// The next sequence to publish, and so the number of events published so far. With several producers it
-    /// counts claims.
+    /// The next sequence to publish, which equals the number of events published so far. With several
+    /// producers, claimed events count as published.
     #[must_use]
     pub fn published(&self) -> Sequence {
         self.memory.head().claimed()

@@ -18,8 +18,8 @@ use crate::self_publish::{self, PollerTimeout};
 use crate::sync::{Ordering, fence, thread};
 use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 
-/// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns the claim or the
-/// error to return.
+/// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns either the claim or
+/// an error for the caller.
 ///
 /// This is a macro so that the fast path, where a claim is granted immediately, stays a separate branch until
 /// the event is written. With a function that returns a `Result`, the compiler would merge the fast and slow
@@ -156,7 +156,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 return Ok(self.claimant.next);
             }
             match head.try_claim(self.claimant, count) {
-                // Other producers were faster, but there may still be room after their claims.
+                // Other producers claimed the slots first, but there may still be room after their claims.
                 Err(Refused::Full) => {}
                 granted_or_closed => return granted_or_closed,
             }
@@ -219,7 +219,7 @@ fn wake_if_parked<M: Memory>(memory: &M) {
     }
 }
 
-/// Waits briefly, using `wait`, for the gates to pass `must_pass`. It waits not much longer than `left`, and
+/// Waits briefly, using `wait`, for the gates to pass `must_pass`. The wait may slightly exceed `left`, and
 /// stops once `over` returns true.
 #[inline]
 pub(super) fn idle<M: Memory, G: Barrier<M>, W: Wait>(
@@ -255,8 +255,9 @@ fn give_up<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     memory.published().notify();
 }
 
-/// A claim that waits until the gates have passed `must_pass`. It is kept if it gets room, and abandoned
-/// otherwise. If the producer's wait strategy panics, dropping this turns the claim into a hole.
+/// A claim that waits until the gates have passed `must_pass`. The claim is granted if it gets room, and
+/// abandoned otherwise. If the producer's wait strategy panics, dropping this value turns the claim into a
+/// hole.
 struct Pending<'a, M: Memory, G: Barrier<M>> {
     memory: &'a M,
     claim: Sequence,

@@ -1,4 +1,5 @@
-//! How events become visible to the first stages: by one producer's cursor, or by stamps for the slots.
+//! How events become visible to the first stages. A single producer advances a cursor, whereas several
+//! producers stamp their slots.
 
 mod claim_backoff;
 mod multi;
@@ -22,8 +23,8 @@ pub struct Claimant {
     pub(crate) next: Sequence,
     /// The first sequence that may not be claimed yet, as far as this producer knows.
     pub(crate) limit: Sequence,
-    /// With several producers: whether to back off briefly before the next claim, if that pays. A `try_` call
-    /// doesn't wait, and postpones the backoff.
+    /// With several producers: whether to consider a brief backoff before the next claim. A `try_` call never
+    /// waits, so it postpones the backoff.
     pub(crate) backs_off: bool,
     /// With a single producer: the lap that contains all sequences below the producer's known limit that it
     /// hasn't claimed yet.
@@ -78,9 +79,9 @@ pub unsafe trait Publication: Send + Sync {
     /// Claims `count` slots if the claimant's `limit` allows it.
     fn try_claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused>;
 
-    /// Claims `count` slots. `Err` contains a claim without room, which must later be granted by
-    /// [`grant`](Self::grant) or abandoned by [`abandon`](Self::abandon). `Err` contains nothing if the
-    /// stream is closed and has refused the claim. A caller that waits for room must still check
+    /// Claims `count` slots. If there is no room, `Err` contains the pending claim, which must later be
+    /// granted by [`grant`](Self::grant) or abandoned by [`abandon`](Self::abandon). If the stream is closed
+    /// and has refused the claim, the result is `Err(None)`. A caller that waits for room must still check
     /// [`is_closed`](Self::is_closed).
     fn claim(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Option<Sequence>>;
 

@@ -19,7 +19,7 @@ pub type Multi<const N: usize> = Stamped<[AtomicU32; N]>;
 /// The shared state of several producers.
 #[repr(C)]
 pub struct Stamped<S> {
-    /// Everything below this is claimed. `END` is set once later claims no longer count.
+    /// Every sequence below this count is claimed. Once `END` is set, further claims are refused.
     claimed: CachePadded<AtomicI64>,
     ends: CachePadded<Ends>,
     stamps: CachePadded<S>,
@@ -41,8 +41,8 @@ impl<S: Stamps> Stamped<S> {
         Published(self.stamps.stamps())
     }
 
-    /// Rolls back what a refused claim has added. Otherwise the count would reach the flags after enough
-    /// attempts.
+    /// Subtracts a refused claim from the count again. Otherwise the count would overflow into the flag bits
+    /// after enough attempts.
     #[cold]
     fn refuse(&self, count: usize) -> Option<Sequence> {
         self.claimed.fetch_sub(count as i64, Ordering::Relaxed);
@@ -50,7 +50,8 @@ impl<S: Stamps> Stamped<S> {
     }
 
     fn end(&self, with: i64) {
-        // AcqRel: `last` includes every claim before this, and every claim after it sees the flag.
+        // AcqRel: `last` includes every claim made before this operation, and every later claim sees the
+        // flag.
         let before = self.claimed.fetch_or(END | with, Ordering::AcqRel);
         if before & END == 0 {
             // Release: pairs with `poll_slow`. A `take_over` in another process may have lowered it already.

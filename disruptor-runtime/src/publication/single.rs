@@ -40,10 +40,10 @@ impl Single {
     /// Whether the next slots may be claimed, as far as the producer knows.
     #[inline(always)]
     fn has_room(&self, claimant: &Claimant, count: usize) -> bool {
-        // Compares the last slot of the claim, so that nothing is added for a single event.
+        // Compares the claim's last sequence with the limit, so that a single-event claim needs no addition.
         let last = claimant.next + (count as i64 - 1);
-        // Relaxed: this thread itself set the limit, after it had acquired the stages' progress. Others only
-        // set flags.
+        // Relaxed: this thread set the limit itself, after it had acquired the stages' progress. Other
+        // threads only set flags in this word.
         last < self.limit.load(Ordering::Relaxed)
     }
 
@@ -115,8 +115,9 @@ unsafe impl Publication for Single {
 
     fn grant(&self, _: &mut Claimant, limit: Sequence) -> bool {
         let open = |known| (!is_closed(known)).then_some(limit);
-        // Compares and exchanges, so that a close between load and store isn't undone. Acquire: pairs with
-        // `refuse_next_claim`: the caller sees the parked stage whose flag this clears.
+        // Uses compare-and-exchange, so that a close between the load and the store isn't undone. Acquire:
+        // pairs with `refuse_next_claim`. If this clears the flag that a parked stage has set, the caller
+        // also sees that stage.
         self.limit.fetch_update(Ordering::Acquire, Ordering::Relaxed, open).is_ok()
     }
 

@@ -24,8 +24,8 @@ use crate::sync::{AtomicU32, Ordering, fence};
 const MAX_LATER: i64 = (1 << 10) - 1;
 /// Distance between two stamps of a batch.
 const STAMP_DISTANCE: i64 = 1 << 4;
-/// The maximum number of earlier slots that a stamp can record. This is enough to distinguish the middle of a
-/// batch from its beginning, up to the next stamp.
+/// The maximum number of earlier slots that a stamp can record. This range is enough for a reader to tell,
+/// from the next stamp, whether it is at the beginning or in the middle of a batch.
 const MAX_EARLIER: i64 = (1 << 5) - 1;
 const EARLIER_SHIFT: u32 = 10;
 /// Prefetch distance, in stamps. Every stamp of a batch but the first prefetches the line this far ahead.
@@ -36,7 +36,8 @@ const HOLE: u32 = 1 << 15;
 /// Readers must stop here.
 const STOP: u32 = 1 << 16;
 const LAP_SHIFT: u32 = 17;
-/// Every 8,192nd lap stamps every slot: lap numbers wrap at 2¹⁵, and a stale stamp would match again.
+/// In every 8,192nd lap, producers stamp every slot. Lap numbers wrap at 2¹⁵, so a stale stamp would
+/// otherwise match again.
 const FULL_LAP_EVERY: u32 = 1 << 13;
 
 /// One stamp for each slot of a ring, in one slice.
@@ -138,7 +139,8 @@ impl<'a> Published<'a> {
     /// True if every slot of the batch that ends with `last` must be stamped.
     #[inline(always)]
     fn stamps_all(self, last: Sequence) -> bool {
-        // This holds for two laps in a row: a batch that ends in the second one may have begun in the first.
+        // This is true for two laps in a row, because a batch that ends in the second lap may have begun in
+        // the first.
         !self.plain_stamp(last) & ((FULL_LAP_EVERY - 2) << LAP_SHIFT) == 0
     }
 
@@ -206,7 +208,8 @@ impl<'a> Published<'a> {
             // Iterates backwards, because readers wait for the first slot, and must not see the old stamps of
             // the slots after it.
             for unfinished in (next..end).rev() {
-                // Restore first, so that the next producer restores the slot if this one dies here.
+                // Restore the slot first. If this process dies here, the next producer restores the slot
+                // again.
                 restore(unfinished);
                 self.mark_holes(unfinished, 1);
             }
@@ -229,8 +232,8 @@ impl<'a> Published<'a> {
 
     /// True if this published sequence is a hole.
     pub(super) fn is_hole(self, sequence: Sequence) -> bool {
-        // No fence: the caller has the sequence from a progress word that was stored after the stamp was
-        // seen.
+        // No fence is needed, because the caller read the sequence from a progress word that was stored after
+        // the stamp was seen.
         let (stamp, made_for_it) = self.stamp(sequence);
         made_for_it && stamp & HOLE != 0
     }

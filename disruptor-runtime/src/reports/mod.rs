@@ -109,8 +109,8 @@ impl Reports {
         });
     }
 
-    /// Waits until all queued reports are delivered. Gives up if the subscriber is stuck, as the caller may
-    /// hold its lock.
+    /// Waits until all queued reports are delivered. Stops waiting if the subscriber makes no progress,
+    /// because the caller may be holding the subscriber's lock.
     pub(crate) fn flush(&self) {
         reporter::flush();
     }

@@ -42,7 +42,7 @@ pub(super) fn send(message: Message) {
     let mut queue = Queue::lock();
     if queue.reporter.is_none() {
         let started = thread::Builder::new().name("disruptor-reports".to_owned()).spawn(deliver_all);
-        // If the thread doesn't start, this message is lost; the next one tries again.
+        // If the thread doesn't start, this message is lost. Sending the next message retries the start.
         let Ok(reporter) = started else { return };
         queue.reporter = Some(reporter.thread().id());
     }

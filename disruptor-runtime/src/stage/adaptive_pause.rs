@@ -83,7 +83,7 @@ enum Then {
 pub(crate) struct AdaptivePause {
     enabled: bool,
     gives_way: bool,
-    /// There has been no small batch since the last large one.
+    /// True if there has been no small batch since the last large batch.
     after_large_batch: bool,
     trials: Trials,
     rests: bool,
@@ -145,8 +145,8 @@ impl AdaptivePause {
         }
     }
 
-    /// Counts a small batch that ends at `end`, and returns what to do after it. `time` returns how long the
-    /// turn took, if that is known.
+    /// Counts a small batch that ends at `end`, and returns what the stage should do next. `time` returns how
+    /// long the turn took, if that is known.
     fn counted(&mut self, end: Sequence, time: impl FnOnce(&mut Stopwatch) -> Option<Duration>) -> Then {
         self.small += u32::from(self.enabled);
         if self.small == TURN {

@@ -20,8 +20,9 @@ pub trait Bound {
 /// A handler together with its calling convention.
 ///
 /// # Safety
-/// `apply` and `picks` touch only those parts of the given events that the stage's declaration names. If
-/// several workers handle the same events, no two pick the same event, unless they only read.
+/// `apply` and `picks` may access only the parts of the given events that the stage's declaration names. If
+/// several workers receive the same events, each event must be picked by at most one worker, unless the
+/// workers only read.
 pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
     /// True if the handler is notified of the end of each batch. Its work at that point, such as a sync or a
     /// flush, applies to the whole batch. No event therefore counts as handled before the batch ends.

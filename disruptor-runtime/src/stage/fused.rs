@@ -16,8 +16,8 @@ use crate::wait::Waiters;
 /// The stages that follow another one on its thread.
 ///
 /// # Safety
-/// [`follow`](Self::follow) touches only events that it is given, and of these only what the fused stages
-/// declare.
+/// [`follow`](Self::follow) may access only the events that it is given, and only the parts of those events
+/// that the fused stages declare.
 pub unsafe trait Tail<M>: Send {
     /// True if any of the handlers is told where batches end.
     const ATOMIC_BATCHES: bool;
@@ -29,8 +29,8 @@ pub unsafe trait Tail<M>: Send {
     /// handlers.
     unsafe fn start(&mut self, memory: &M);
 
-    /// Handles everything below `to`, which the stage before has handled. `gaps` is true if there may be gaps
-    /// in it.
+    /// Handles every event below `to`. The previous stage has already handled these events. `gaps` is true if
+    /// there may be gaps among them.
     fn follow(&mut self, memory: &M, to: Sequence, gaps: bool);
 
     /// Called when no event has arrived within the timeout of the first stage's wait strategy.

@@ -8,8 +8,8 @@ use crate::failure::BoxError;
 
 /// A handler that is reached through a pointer: `Indirect(boxed)`, `Indirect(&mut handler)`.
 ///
-/// It turns a `Box<dyn Handler<E> + Send>` into a [`Handler`], and does the equivalent for [`HandlerMut`], so
-/// that the program can choose the handler at run time. The stages of a declaration accept boxes and
+/// This wrapper turns a `Box<dyn Handler<E> + Send>` into a [`Handler`], so that the program can choose the
+/// handler at run time. It also works for [`HandlerMut`]. The stages of a declaration accept boxes and
 /// references directly. Use `Indirect` where the type itself must be a handler: in a named pipeline, in
 /// [`All`](crate::All), or in a stage of a [`Builder`](crate::Builder).
 ///

@@ -95,7 +95,8 @@ impl<H> Slot<H> {
     /// Returns the handler.
     ///
     /// # Panics
-    /// If the stage's thread has not ended. Only this crate calls it, and only afterwards.
+    /// If the stage's thread has not ended. Only this crate calls the method, and only after the thread has
+    /// ended.
     pub(crate) fn take(self) -> H {
         lock(&self.0).take().expect("the thread has ended and left its handler")
     }
@@ -138,8 +139,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     /// strategies of its waiters.
     ///
     /// # Safety
-    /// The same as for the stage's loop: `word` is used once, and `barrier` lets a sequence through only when
-    /// the stage may touch its event as declared.
+    /// The requirements of the stage's loop apply. Only one stage may use `word`, and `barrier` may let a
+    /// sequence through only when the stage may access that event as declared.
     pub(crate) unsafe fn stage<B, F, A, W, X, T>(
         &mut self,
         mut stage: Stage<A, W, X>,
@@ -350,8 +351,8 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Returns the body of the thread with this number. It pins itself to its core, and begins once all
-    /// threads are placed.
+    /// Returns the body of the thread with this number. The thread pins itself to its core, and starts
+    /// handling events once all threads have applied their affinity and priority.
     pub(crate) fn body(self, number: usize, start: Arc<Start>) -> impl FnOnce() + Send + 'a {
         let Self { memory, stage, words, work, placement, .. } = self;
         // The stages may have ended in an earlier process, and an ended stage never restarts. Relaxed: this

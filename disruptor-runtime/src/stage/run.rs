@@ -108,7 +108,8 @@ pub(super) fn end(
         place.next = place.next.max(place.at);
         place.count_withheld(words);
     }
-    // Recorded before the end is visible, so that everyone who sees the end finds the reason.
+    // The failure is recorded before the end flag is stored, so that any thread that sees the flag also finds
+    // the reason.
     if let Some(failure) = failure {
         fail(memory, failure);
     }
@@ -215,8 +216,8 @@ where
         place.next = extent.end;
         advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps)(place, false);
         if extent.backlog == 0 {
-            // A barrier on several producers' stamps searches for at most one batch of events, so more events
-            // may be available after a full batch.
+            // With several producers, a barrier searches the stamps for at most one batch of events. More
+            // events may therefore be available after a full batch.
             pause.after_batch(
                 source,
                 (next, extent.end),
@@ -248,7 +249,7 @@ fn default_batch<M: Memory>(memory: &M) -> usize {
 /// and runs the stages fused to it. Its second argument is true if there may be gaps in the events that the
 /// stage has just handled.
 ///
-/// It is always the same closure type, so that the functions that take it are compiled once.
+/// The closure's type is always the same, so that the functions that take the closure are compiled only once.
 #[inline(always)]
 pub(super) fn advancing<'a, M: Memory, F: Waiters, T: Tail<M>>(
     memory: &'a M,

@@ -169,8 +169,8 @@ pub(crate) fn hash(key: &impl Hash) -> u64 {
     fold.finish()
 }
 
-/// Folds a key's words together, and leaves the mixing to `spread`. The result is the same in every run, so
-/// that a replay assigns events to the same workers.
+/// Folds a key's words into one value, and leaves the mixing to `spread`. The result is the same in every
+/// run, so that a replay assigns events to the same workers.
 struct Fold(u64);
 
 impl Hasher for Fold {

@@ -1,5 +1,5 @@
-//! loom's types: a model runs in every interleaving of its threads, up to a bound, and each load returns
-//! every value that the memory model allows.
+//! loom's types. Loom runs a model in every interleaving of its threads, up to a bound. For each load, it
+//! tries every value that the memory model allows.
 //!
 //! Time doesn't pass: even a wait with a timeout ends only by a wake-up, and a sleep yields. Threads aren't
 //! scoped.

@@ -100,8 +100,8 @@ thread_local! {
     pub(crate) static PRETENDED_TURN: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// A thread-local value, kept between two calls. In models it is shared by all threads and by successive
-/// runs, so it must not affect their behaviour.
+/// Declares a thread-local value that persists between calls. In models, the value is shared by all threads
+/// and by successive runs, so it must not affect their behaviour.
 macro_rules! of_thread {
     ($name:ident: $type:ty = $first:expr) => {
         ::std::thread_local! {

@@ -3,8 +3,9 @@
 use super::{Idle, Wait};
 use crate::sync::hint;
 
-/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. The parking thread, not the
-/// publishers, pays for the memory ordering between its last poll and the next publication.
+/// Spins for a few polls, then parks as [`Blocking`](super::Blocking) does. A fence is needed to order the
+/// waiter's last poll with the next publication. With this strategy, the parking thread pays for that fence
+/// instead of the publishers.
 ///
 /// With `Blocking`, each publication costs a fence of about ten nanoseconds, even if no thread is parked.
 /// With this strategy, a publication costs only one load of a word that hardly ever changes. In return, each

@@ -117,8 +117,8 @@ pub trait Wait: Send + 'static {
     /// True if the waiter pays for its wake-ups instead of the publishers: see [`LiteBlocking`].
     const LITE: bool = false;
 
-    /// True if the waiter parks only after a long idle time, costs publishers no more than the load of a
-    /// word, and periodically polls again on its own.
+    /// True if the waiter dozes. A dozing waiter parks only after a long idle time, and periodically wakes up
+    /// by itself to poll again. It costs publishers no more than the load of one word.
     #[doc(hidden)]
     const DOZES: bool = false;
 

@@ -9,15 +9,15 @@ use crate::sync::hint;
 /// within the time limit, the stage calls its handler's [`on_timeout`](crate::Handler::on_timeout) on its own
 /// thread. Use this to send a heartbeat, flush buffered output, or raise an alarm about a silent feed.
 ///
-/// The timer starts when the spinning ends, and restarts after each call. The limit is a minimum: the
-/// kernel's timer and scheduler add to it. Limits below a microsecond are rounded up to one. The stage never
-/// calls `on_timeout` while events keep arriving, however slow the handler is. A producer with this strategy
-/// polls again and keeps waiting.
+/// The timer starts when the spinning ends, and restarts after each call of `on_timeout`. The limit is a
+/// minimum, because the kernel's timer and scheduler add delays. Limits below one microsecond are rounded up
+/// to one microsecond. The stage never calls `on_timeout` while events keep arriving, however slow the
+/// handler is. If a producer uses this strategy, a timeout only makes it poll again and keep waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutBlocking {
     limit: Duration,
     spins: u32,
-    /// The number of the last poll. Within one idle period the next number is always higher.
+    /// The number of the last poll. Within one idle period, poll numbers always increase.
     last_poll: u32,
     /// The deadline, or `None` if it is too far away for an [`Instant`].
     deadline: Option<Instant>,

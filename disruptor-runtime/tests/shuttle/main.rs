@@ -23,7 +23,7 @@ pub struct Event {
     doubled: u64,
 }
 
-/// A wait strategy that parks at once, so that a lost wake-up hangs.
+/// A wait strategy that parks immediately, so that a lost wake-up makes the test hang.
 fn parks() -> Blocking {
     Blocking::after(0)
 }

@@ -90,6 +90,6 @@ fn stage_after_several_producers_rests_even_after_single_events_that_it_waited_f
     let turn = Duration::from_micros(16);
     assert_eq!(rests(turn, BusySpin, &Batches::<true> { size: 1, at_once: false }), RESTS);
     assert_eq!(rests(turn, BusySpin, &Batches::<false> { size: 1, at_once: false }), 0);
-    // 0.8 M events/s: the threads don't hold each other up.
+    // At 0.8 M events/s, the threads don't slow each other down.
     assert_eq!(rests(turn * 5 / 2, BusySpin, &Batches::<true> { size: 1, at_once: false }), 0);
 }
