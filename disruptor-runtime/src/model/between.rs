@@ -88,7 +88,7 @@ fn a_stage_and_its_producer_wake_each_other() {
     });
 }
 
-/// The last stage and the producer both wait at the second stage's signal.
+/// The second stage parks until the first stage advances.
 #[test]
 fn a_stage_wakes_the_stage_after_it() {
     check(2, || {
