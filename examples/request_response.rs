@@ -1,7 +1,7 @@
-//! Requests from tokio's tasks, which a stage answers: `cargo run -p features --example request_response`.
+//! Tokio tasks send requests, and a stage responds: `cargo run -p features --example request_response`.
 //!
-//! The stage fails at the fourth request. All clients find out, although they keep the producer alive: a
-//! stopped pipeline drops its unhandled events, and with them the senders for their responses.
+//! The stage fails at the fourth request. All clients get an error, although they keep the producer alive.
+//! This works because a stopped pipeline drops its unhandled events, including the response senders in them.
 
 use disruptor_pipeline::disruptor;
 use tokio::sync::oneshot;

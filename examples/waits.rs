@@ -1,9 +1,9 @@
 //! Measures the cost of each wait: `waits [EVENTS]`.
 //!
-//! For each wait, a stage first gets a sparse stream, with an event about every 250 µs, and records how long
-//! each event took. Then it gets a few events with a longer pause before each, and then as many as it can
-//! take. Twenty other stages are idle for a second. Every result is checked. The output is the table in
-//! `docs/library/waits.md`.
+//! For each wait strategy, a stage first gets a sparse stream, with an event about every 250 µs, and records
+//! each event's latency. Next it gets a few events after longer pauses, and finally events at full speed.
+//! Idle CPU use is measured with twenty other stages for one second. Every result is checked. The output is
+//! the table in `docs/library/waits.md`.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -33,11 +33,12 @@ const ROUNDS: usize = 3;
 struct Figures {
     median: Duration,
     high: Duration,
-    /// Medians for events after an idle time: how long the event took to its stage, and how long `publish`
-    /// took.
+    /// Medians for events that follow an idle period: the latency to the stage, and the duration of
+    /// `publish`.
     after_idle: Duration,
     publish_after_idle: Duration,
-    /// The share of a core's time that the process used: with the sparse stream, and with idle stages only.
+    /// The process's CPU use as a fraction of one core, both with the sparse stream and with only idle
+    /// stages.
     sparse: Share,
     idle: Share,
     /// Events a second.
@@ -219,8 +220,8 @@ fn dense<W: Wait + Clone>(wait: W, events: i64) -> Result<f64, String> {
     }
 }
 
-/// Returns the share of a core's time that the process uses while `busy` runs: 2 for two cores. Returns
-/// `None` if the OS doesn't report it.
+/// Returns the process's CPU use while `busy` runs, where 1 means one full core. Returns `None` if the OS
+/// doesn't report CPU time.
 fn share_of_a_core<E>(busy: impl FnOnce() -> Result<(), E>) -> Result<Share, E> {
     let (begun, before) = (Instant::now(), processor_times());
     busy()?;

@@ -4,7 +4,7 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
 use crate::rows::{Row, SEPARATORS};
 
-/// The maximum number of problems that are described; all malformed rows are counted.
+/// The maximum number of malformed rows that get an error message. All malformed rows are still counted.
 const MAX_PROBLEMS: usize = 10;
 
 /// The strings that stand for a missing number in a CSV file.
@@ -16,7 +16,7 @@ pub(crate) type Carrier = [u8; 3];
 /// A flight in the schedule.
 pub(crate) struct Flight {
     pub(crate) carrier: Carrier,
-    /// Minutes late at departure, below zero if early; `None` if the flight was cancelled.
+    /// The departure delay in minutes, negative if the flight left early. `None` if the flight was cancelled.
     pub(crate) dep_delay: Option<i32>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Parser {
     dep_delay: usize,
     columns: usize,
     csv: Reader,
-    /// The fields of the last row, one after the other, and where each ends.
+    /// The concatenated fields of the last row, and the end offset of each field.
     text: Vec<u8>,
     ends: Vec<usize>,
 }
@@ -115,8 +115,8 @@ fn code(text: &str) -> Option<Carrier> {
     Some(carrier.map(|byte| byte.to_ascii_uppercase()))
 }
 
-/// Returns a number of minutes, `Some(None)` if it is missing, or `None` if the text is something else.
-/// Spreadsheets also write 12 as 12.0 or 1.2E+01.
+/// Parses a number of minutes. Returns `Some(None)` if the value is missing, and `None` if it is invalid.
+/// Spreadsheets may write 12 as 12.0 or 1.2E+01.
 fn minutes(text: &str) -> Option<Option<i32>> {
     if MISSING.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
         return Some(None);

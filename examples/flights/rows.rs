@@ -12,10 +12,10 @@ use crate::flight::Parser;
 /// The separators that may be between two fields.
 pub(crate) const SEPARATORS: [u8; 4] = *b",;\t|";
 
-/// The header is among the first rows of a file; there may be titles above it.
+/// The header must appear within this many rows of the start. Title rows may precede it.
 const HEADER_WITHIN: usize = 20;
 
-/// The maximum size of a row, in bytes. A longer one must have an unclosed quote.
+/// The maximum size of a row, in bytes. A longer row is assumed to have an unclosed quote.
 const MAX_ROW_BYTES: usize = 64 * 1024;
 
 /// A row as it is in the file. The journal and the standby get it unchanged.
@@ -38,7 +38,7 @@ pub(crate) struct Rows {
 
 /// Returns a file's header, a parser for the columns that it names, and the rows below it.
 pub(crate) fn open(file: impl Read + 'static) -> Result<(Row, Parser, Rows), BoxError> {
-    // The decoder converts UTF-16. The added line end completes a last line that has none.
+    // The decoder converts UTF-16. A newline is appended in case the last line doesn't end with one.
     let input = Box::new(BufReader::new(DecodeReaderBytes::new(file).chain(&b"\n"[..])));
     let mut rows = Rows { input, csv: Reader::new(), line_feeds: 0, returns: 0 };
     let mut row = Row::default();
@@ -94,7 +94,8 @@ impl Rows {
             self.input.consume(length);
             match result {
                 ReadRecordResult::End => return Ok(None),
-                // The file ends with a line end. If that didn't end the row, it was inside quotes.
+                // The input always ends with a newline. If that newline didn't end the row, it was inside
+                // quotes.
                 ReadRecordResult::Record => return Ok(Some(!at_end)),
                 _ if text.len() > MAX_ROW_BYTES => return Ok(Some(false)),
                 _ => {}
@@ -111,7 +112,8 @@ impl Rows {
     }
 }
 
-/// The journal keeps a row as its line number (8 bytes, little-endian) and its text without the line end.
+/// The journal stores a row as its line number (8 bytes, little-endian), followed by its text without the
+/// newline.
 impl Encode for Row {
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
         into.put(&self.line.to_le_bytes());

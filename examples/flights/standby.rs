@@ -42,7 +42,8 @@ impl Standby {
         if end_of_batch { self.connection.flush() } else { Ok(()) }
     }
 
-    /// Ends the stream. Returns how many rows the standby has counted, and whether its table is `table`.
+    /// Closes the stream. Returns how many rows the standby has counted, and whether its table equals
+    /// `table`.
     pub(crate) fn finish(self, table: &Table) -> Result<(u64, bool), BoxError> {
         let mut connection = self.connection.into_inner()?;
         connection.shutdown(Shutdown::Write)?;
@@ -53,7 +54,7 @@ impl Standby {
     }
 }
 
-/// Counts the rows that arrive, and answers with their number and the table.
+/// Counts the incoming rows, and responds with the row count and the table.
 fn count(mut primary: TcpStream) -> Result<(), BoxError> {
     let (_, mut parser, mut rows) = rows::open(primary.try_clone()?)?;
     let (mut row, mut table) = (Row::default(), Table::default());

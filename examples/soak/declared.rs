@@ -1,5 +1,5 @@
-//! Scenarios with declared pipelines, of different shapes and with different waits. There are few, because
-//! each declaration takes time to compile.
+//! Scenarios with declared pipelines of different shapes and wait strategies. There are only a few, because
+//! each declaration adds compile time.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ impl OnError for Policy {
     }
 }
 
-/// Starts a declared pipeline and runs the scenario with it. `$producers` makes all producers from the first
-/// one. Pollers and handlers are listed with the numbers of their stages.
+/// Starts a declared pipeline and runs the scenario on it. `$producers` creates all producers from the first
+/// producer. Each poller and handler is listed with its stage's index.
 macro_rules! run_declared {
     (
         $scenario:ident, $findings:ident, $pipeline:expr, $checker:expr, $producers:expr,

@@ -25,8 +25,8 @@ pub(crate) struct Seen {
     pub(crate) published: Log,
     /// For each stage, the logs of its workers.
     pub(crate) stages: Vec<Vec<Checker>>,
-    /// For each stage that was added while events flowed: the sequence from which it had to see everything,
-    /// and its log.
+    /// One entry per stage that was added at run time: the first sequence that the stage must see, and its
+    /// log.
     pub(crate) guests: Vec<(i64, Checker)>,
     /// For each producer, how many events were definitely published before the pipeline was told to stop.
     /// Without an explicit stop, that is all events.

@@ -1,7 +1,7 @@
 //! What producers and pollers do. These are macros, because the types of a declaration can't be named.
 
-/// Publishes in all possible ways, until everything is published or the pipeline is closed. It is the body of
-/// a function that returns why the pipeline was closed.
+/// Publishes with every publishing method, until all events are published or the pipeline closes. Expands to
+/// the body of a function that returns the reason for closing.
 macro_rules! feeding {
     ($scenario:ident, $id:ident, $producer:ident, $random:ident, $published:ident, $progress:ident) => {{
         let mut number = 0;
@@ -79,8 +79,8 @@ macro_rules! feeding {
 }
 pub(crate) use feeding;
 
-/// Polls a few events at a time until the stream ends, and sometimes stops early. With `$leaves`, it ends
-/// after that many events.
+/// Polls a few events at a time until the stream ends, and sometimes breaks out of a poll early. If `$leaves`
+/// is set, the poller stops after that many events.
 macro_rules! polling {
     ($poller:ident, $checker:ident, $random:ident, $leaves:ident) => {{
         let (mut handled, mut next) = (0, 0);

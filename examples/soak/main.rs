@@ -5,8 +5,8 @@
 //! Stages are added and removed, pollers are dropped, stages fail, and pipelines stop in every possible way.
 //! No event may be lost, duplicated, reordered or seen too early, no wait may hang, and no thread may leak.
 //!
-//! `cargo run --release --example soak -- [SECONDS] [SEED]` runs for 600 seconds by default. With the seed of
-//! a scenario that has failed, it runs only that one.
+//! `cargo run --release --example soak -- [SECONDS] [SEED]` runs for 600 seconds by default. Pass the seed of
+//! a failed scenario to run only that scenario.
 
 mod declared;
 mod drive;

@@ -10,7 +10,7 @@ use disruptor_pipeline::{Handler, HandlerResult, Sequence};
 use crate::random::mix;
 use crate::scenario::Trouble;
 
-/// An event: its producer, its number there, and a checksum that a torn event would not have.
+/// An event with its producer's ID, a per-producer counter, and a checksum that reveals torn events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Event {
     producer: u64,
@@ -57,12 +57,12 @@ pub(crate) type Log = BTreeMap<Sequence, (u64, u64)>;
 pub(crate) struct Checker {
     name: String,
     findings: Findings,
-    /// The progress of this stage and of earlier ones. The handlers report it themselves, outside of the
-    /// ring.
+    /// The progress of this stage and its upstream stages. The handlers record their progress themselves,
+    /// outside the ring.
     done: Arc<AtomicI64>,
     before: Vec<Arc<AtomicI64>>,
     log: Vec<(Sequence, (u64, u64))>,
-    /// The index in the log at which the batch starts, or its part that isn't released yet.
+    /// The log index at which the unreleased part of the current batch starts.
     batch: usize,
     in_batch: bool,
     releases: usize,
@@ -100,7 +100,7 @@ impl Checker {
         self
     }
 
-    /// Returns what was handled: whole batches, and the released part of the last one.
+    /// Returns the handled events: all complete batches, and the released part of the last batch.
     pub(crate) fn log(&self) -> Log {
         let handled = if self.in_batch { self.batch } else { self.log.len() };
         self.log[..handled].iter().copied().collect()

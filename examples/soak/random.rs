@@ -23,7 +23,7 @@ impl Random {
         self.below(100) < percent
     }
 
-    /// Returns a new generator, whose numbers have nothing to do with the next ones of this generator.
+    /// Returns a new generator whose output is independent of this generator's.
     pub(crate) fn fork(&mut self) -> Self {
         Self(self.next())
     }

@@ -1,4 +1,5 @@
-//! Scenarios. Each follows from a seed, and has a topology, waits, producers, failures and an end.
+//! A scenario is derived from a seed. It defines a topology, wait strategies, producers, failures, and how
+//! the pipeline stops.
 
 use std::fmt;
 
@@ -7,7 +8,7 @@ use crate::random::Random;
 #[derive(Clone, Debug)]
 pub(crate) struct Scenario {
     pub(crate) seed: u64,
-    /// The declaration that it uses. Without one, the pipeline is built at run time.
+    /// The declared pipeline to use. If `None`, the pipeline is built at run time.
     pub(crate) shape: Option<Shape>,
     pub(crate) ring: usize,
     pub(crate) producers: usize,
@@ -66,8 +67,8 @@ pub(crate) enum Trouble {
 pub(crate) enum End {
     /// The producers are dropped, and everything is handled.
     Join,
-    /// The pipeline is drained after this many events of the first producer. `Halt` and `Drop` count in the
-    /// same way.
+    /// The pipeline is drained after the first producer has published this many events. The counts in `Halt`
+    /// and `Drop` have the same meaning.
     Drain(u64),
     Halt(u64),
     /// The pipeline's handle is dropped.
@@ -141,7 +142,7 @@ impl Scenario {
             && let Some(at) =
                 (0..count).cycle().skip(random.below(count)).take(count).find(|at| plain(&stages[*at]))
         {
-            // Only one stage has trouble, so that it is clear whose failure must be reported.
+            // Only one stage misbehaves, so that it is clear which failure must be reported.
             let when = 1 + random.below(events as usize);
             stages[at].trouble = Some(match random.below(4) {
                 0 => Trouble::Fails(when),

@@ -24,8 +24,8 @@ pub(crate) fn check(scenario: &Scenario, seen: &Seen, findings: &Findings) {
         let skipped: Vec<_> = seen.stages[at].iter().flat_map(|checker| &checker.skipped).collect();
         let workers = seen.stages[at].len().max(1);
         for (worker, checker) in seen.stages[at].iter().enumerate() {
-            // Workers take turns, and each stops by itself when the pipeline is halted. So each is checked by
-            // itself.
+            // Workers get events in turn, and each worker stops independently when the pipeline is halted. So
+            // check each worker separately.
             let own = |sequence: i64| sequence % workers as i64 == worker as i64;
             prefix(at, &checker.log(), &seen.published, (&skipped, &own), findings);
         }
@@ -54,8 +54,8 @@ pub(crate) fn check(scenario: &Scenario, seen: &Seen, findings: &Findings) {
     }
 }
 
-/// Returns the events that every stage must have handled. If the pipeline was told to end, these are the
-/// events that were published before that.
+/// Returns the events that every stage must have handled. If the pipeline was stopped explicitly, these are
+/// the events published before the stop.
 fn must_be_seen<'a>(scenario: &Scenario, seen: &'a Seen, failed: bool) -> Vec<(&'a i64, &'a (u64, u64))> {
     if failed || matches!(scenario.end, End::Halt(_)) {
         return vec![];
@@ -115,8 +115,7 @@ fn prefix(
     }
 }
 
-/// Checks that a stage that was added while events flowed has seen everything between its first and its last
-/// sequence.
+/// Checks that a stage added at run time has seen every event between its first and last sequence.
 fn guest_saw_all(from: i64, log: &Log, published: &Log, findings: &Findings) {
     let Some((last, _)) = log.last_key_value() else { return };
     for (sequence, event) in published.range(from..=*last) {

@@ -122,7 +122,7 @@ impl<F: FnMut(&mut Function)> HandlerMut<Function> for Change<F> {
     }
 }
 
-/// Three stages in a row, each of which uses what the one before has written.
+/// Three stages in a row. Each stage uses the previous stage's result.
 pub(crate) fn pipeline<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcome {
     let mut builder = Builder::single(8192, Function::default);
     builder.wait(wait.clone()).producer_wait(wait);

@@ -1,8 +1,8 @@
 //! Measures how many events a second a topology handles: `throughput TOPOLOGY EVENTS [WAIT]`.
 //!
-//! The topologies, rings and handlers are those of LMAX's performance tests, and every result is checked. The
-//! last line of the output is one number: millions of events a second, from the first publication to the last
-//! event of the last stage.
+//! The topologies, rings and handlers match LMAX's performance tests, and every result is checked. The last
+//! line of the output is the throughput in millions of events a second. Timing runs from the first
+//! publication until the last stage has handled the last event.
 
 mod built;
 mod checked;

@@ -58,7 +58,7 @@ pub(crate) fn fill(batch: Batch<'_, Value>, from: i64) {
     }
 }
 
-/// Three stages in a row, each of which uses what the one before has written.
+/// Three stages in a row. Each stage uses the previous stage's result.
 pub(crate) fn pipeline<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcome {
     let (total, mut ended) = (AtomicI64::new(0), None);
     let mut sum = Own::new(&total);

@@ -1,5 +1,5 @@
 //! The measured work: the events, what each stage does with them, and the expected results. The comparison in
-//! `benches/compare` uses this file, too, so that every contender does the same.
+//! `benches/compare` also uses this file, so that every contender does the same work.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -39,8 +39,9 @@ pub(crate) struct FizzBuzz {
     pub(crate) buzz: bool,
 }
 
-/// An accumulator that a handler owns, and stores on drop. A handler that captures a reference must read and
-/// write memory for each event, because another thread might read it. An owned value stays in a register.
+/// An accumulator that a handler owns, and that is written back on drop. A handler that captures a reference
+/// must read and write memory for each event, because another thread might read the value. An owned value can
+/// stay in a register.
 pub(crate) struct Own<'a> {
     value: i64,
     into: &'a AtomicI64,
@@ -83,8 +84,8 @@ pub(crate) const fn add_three(sum: i64) -> i64 {
     sum + 3
 }
 
-/// Returns what the third stage of the `pipeline` adds up. LMAX's stage counts the values for which this is
-/// not 0. The sum also shows if a later event has overwritten an earlier one.
+/// Returns the value that the third stage of `pipeline` adds to its sum. LMAX's stage only counts the nonzero
+/// values. A sum also reveals whether a later event has overwritten an earlier event.
 #[inline(always)]
 pub(crate) const fn kept(more: i64) -> i64 {
     if more & 4 == 4 { more } else { 0 }

@@ -1,5 +1,5 @@
-//! The top modules of each crate depend on each other in one direction, so that each can be read after those
-//! that it uses.
+//! Checks that a crate's top-level modules have no dependency cycles, so that every module can be read after
+//! its dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 /// For each module, those that it uses.
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
-/// Adds what the sources in this folder use. `module` is the top module that they belong to.
+/// Records the modules that the sources in this directory use. `module` is the top-level module that these
+/// sources belong to.
 fn read(folder: &Path, module: Option<&str>, uses: &mut Uses) {
     for entry in fs::read_dir(folder).expect("the folder is there") {
         let path = entry.expect("readable").path();
@@ -46,7 +47,7 @@ fn used(source: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the modules that are part of a cycle, or lead to one, with what they use of each other.
+/// Returns the modules that are part of a cycle or lead to a cycle, and the dependencies between them.
 fn cycles(mut uses: Uses) -> Uses {
     loop {
         let left: BTreeSet<String> = uses.keys().cloned().collect();

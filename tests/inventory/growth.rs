@@ -1,4 +1,5 @@
-//! Public types that were added after a release can gain fields and variants without breaking a user.
+//! Checks that public types added since the last release can gain fields and variants without breaking user
+//! code.
 
 use std::fs;
 
@@ -7,10 +8,11 @@ use syn::{Attribute, Item, Visibility};
 
 use crate::source::{crates, is_test, sources};
 
-/// The closed types of releases, a line for each. To open one now would itself be a break.
+/// The exhaustive types that have already been released, one per line. Making one of them non-exhaustive
+/// would itself be a breaking change.
 const RELEASED: &str = include_str!("closed_types.txt");
 
-/// Returns whether these attributes let a type grow, or keep it out of the API.
+/// Returns whether these attributes make a type non-exhaustive or exclude it from the public API.
 fn is_exempt(attributes: &[Attribute]) -> bool {
     let texts = attributes.iter().map(|attribute| attribute.meta.to_token_stream().to_string());
     is_test(attributes) || texts.into_iter().any(|text| text == "non_exhaustive" || text == "doc (hidden)")

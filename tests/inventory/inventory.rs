@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use source::Kind;
 
-/// Maps a file, an item in it and a piece of code to the number of times that the item contains it.
+/// Counts occurrences, keyed by file, item and code fragment.
 type Inventory = BTreeMap<(String, String, String), usize>;
 
 /// Returns the rows of `from` that `there` lacks, in the format of the page.

@@ -20,8 +20,8 @@ pub(crate) enum Kind {
     Atomic,
 }
 
-/// Files, and folders with a final `/`, that need no rows because they contain only tests or models, each
-/// with the reason.
+/// Files and directories that need no rows because they contain only tests or models. Directories end with
+/// `/`. Each entry includes the reason.
 const LEFT_OUT: [(&str, &str); 2] = [
     (
         "disruptor-runtime/src/model/",
@@ -32,7 +32,8 @@ const LEFT_OUT: [(&str, &str); 2] = [
 
 const ORDERINGS: [&str; 5] = ["Relaxed", "Acquire", "Release", "AcqRel", "SeqCst"];
 
-/// Returns what the published crates contain, and for `unsafe` also what the examples and benches contain.
+/// Returns the `unsafe` code and atomic operations in the published crates, plus the `unsafe` code in
+/// examples and benches.
 pub(crate) fn find_in_project(root: &Path, kind: Kind) -> Inventory {
     let mut folders: Vec<_> = crates(root).into_iter().map(|folder| folder.join("src")).collect();
     if kind == Kind::Unsafe {
@@ -76,7 +77,7 @@ pub(crate) fn wrongly_left_out(root: &Path) -> Vec<&'static str> {
     LEFT_OUT.iter().map(|(left_out, _)| *left_out).filter(|left_out| !is_test_module(left_out)).collect()
 }
 
-/// Returns the folders of all crates: the root, and the folders in it and one level below that have a
+/// Returns the directories of all crates: the root, and every directory up to two levels below it that has a
 /// manifest.
 pub(crate) fn crates(root: &Path) -> Vec<PathBuf> {
     let with_manifest = |folder: &Path| {
@@ -101,8 +102,8 @@ pub(crate) fn sources(folder: &Path) -> Vec<PathBuf> {
     all.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
 }
 
-/// Returns every name that a check can have: each word of the sources, and the path of each file of the
-/// tests, scripts and sources.
+/// Returns every name that the page may cite as a check. These are all words in the sources, and the paths of
+/// all test, script and source files.
 pub(crate) fn names(root: &Path) -> HashSet<String> {
     let mut names = HashSet::new();
     let mut folders = crates(root);

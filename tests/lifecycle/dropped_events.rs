@@ -9,8 +9,8 @@ use crate::common::{Gate, until, within};
 use disruptor_pipeline::dynamic::{OnDrop, Stage};
 use disruptor_pipeline::{Builder, PollError, Sequence, disruptor};
 
-/// A reference count that stands in for a response channel's sender, which must be dropped for the receiver
-/// to notice the shutdown.
+/// A reference count that stands in for a response channel's sender. Such a sender must be dropped, or its
+/// receiver never notices the shutdown.
 type Answer = Arc<()>;
 
 #[derive(Default)]
@@ -93,7 +93,8 @@ macro_rules! write_after_the_end {
             });
             assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
 
-            // A stage counts as ended before its thread drops the events, so either thread may drop this one.
+            // A stage counts as stopped before its thread drops the events, so either that thread or the
+            // producer's may drop this event.
             let (mut producer, running) = start();
             let published = producer.publish(|request| {
                 running.monitor().halt();

@@ -38,8 +38,8 @@ fn trade(number: u64) -> Trade {
     Trade { price: number, other: [number; 2], ..Trade::default() }
 }
 
-/// Runs `publish` on each publisher's thread with its numbers, and waits until `end` returns the sum of all
-/// prices that the receivers got.
+/// Runs `publish` on one thread per publisher, with that publisher's numbers. Then waits for `end`, which
+/// returns the sum of all prices received.
 fn timed<P: Send>(
     load: &Load,
     messages: u64,

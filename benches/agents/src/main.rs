@@ -5,10 +5,10 @@
 //! cd benches/agents && cargo run --release -- [ROUNDS [ONLY [CONTENDER]]]
 //! ```
 //!
-//! `ONLY` selects the measures whose names contain it, `CONTENDER` the libraries. Each message has 32 bytes,
-//! and each receiver adds up what it gets, which is checked. Rates are in million deliveries a second: with
-//! three receivers, a message counts three times. The ratio is the median of the rounds' ratios to the first
-//! contender.
+//! `ONLY` filters measurements by a substring of their name, and `CONTENDER` filters libraries. Each message
+//! has 32 bytes. Each receiver sums its messages, and the sum is checked. Rates are in million deliveries a
+//! second, so with three receivers a message counts three times. The ratio is relative to the first
+//! contender, and is the median over all rounds.
 
 mod contenders;
 mod latency;

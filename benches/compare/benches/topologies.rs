@@ -1,8 +1,10 @@
-//! All shapes, with one group for each: `cargo bench --bench topologies`, and `-- SHAPE/` to select one.
+//! Benchmarks all shapes, one group per shape: `cargo bench --bench topologies`. Add `-- SHAPE/` to select
+//! one shape.
 //!
-//! An iteration is a run with a fixed number of events. It is timed from the first publication to the last
-//! event of the last stage, which excludes starting the threads. With few cores, earlier runs in the same
-//! process can slow down later ones, so compare contenders there by alternating separate processes.
+//! An iteration is a run with a fixed number of events. It is timed from the first publication until the last
+//! stage has handled the last event, so thread startup is excluded. On a machine with few cores, earlier runs
+//! in the same process can slow down later runs. On such a machine, compare contenders by running them
+//! alternately in separate processes.
 
 use std::time::Duration;
 

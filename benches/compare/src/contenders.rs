@@ -22,7 +22,8 @@ pub struct Contender {
     /// The waits that it has. The first one is the default.
     pub waits: &'static [Waiting],
     pub(crate) run: fn(Shape, i64, Waiting) -> Outcome,
-    /// Measures its latencies. `None` if another contender from the same project already covers them.
+    /// Measures the contender's latencies. `None` if another contender from the same project already covers
+    /// them.
     pub(crate) measure: Option<Measure>,
 }
 

@@ -1,8 +1,8 @@
 //! The crate `disruptor` (disruptor-rs), with the same rings, events, handlers and checks.
 //!
-//! Its handlers can't change events, so the fields that stages write are relaxed atomics here. They compile
-//! to the same machine code as plain fields. The crate has no yielding wait, so it gets one, in addition to
-//! its own. It has no translators, so it uses a closure.
+//! Handlers in disruptor-rs can't modify events, so the fields that stages write are relaxed atomics here.
+//! These compile to the same machine code as plain fields. The crate has no yielding wait strategy, so this
+//! module adds one. It has no translators either, so a closure is used instead.
 
 mod chains;
 mod multi;

@@ -75,7 +75,7 @@ impl Latencies {
         self.0.max()
     }
 
-    /// Returns the number of latencies, including those that the correction has added.
+    /// Returns the number of samples, including those added to correct for coordinated omission.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len()

@@ -1,5 +1,5 @@
-//! The comparison of this project with others. [`run`] lets a contender do the work of a shape, and checks
-//! the result.
+//! Compares this project with other libraries. [`run`] runs one shape on one contender, and checks the
+//! result.
 //!
 //! Every contender moves the same events through rings or queues of the same size, with the same work in each
 //! stage. A run is timed from the first publication to the last event of the last stage.
@@ -63,8 +63,8 @@ pub type Outcome = checked::Outcome;
 /// The maximum number of events in a run.
 const MAX_EVENTS: i64 = 1 << 40;
 
-/// Runs a shape with a contender and this many events. Returns the time from the first publication to the
-/// last event of the last stage. Without a `wait`, the contender uses its default.
+/// Runs a shape on a contender with this many events. Returns the time from the first publication until the
+/// last stage has handled the last event. If `wait` is `None`, the contender uses its default wait strategy.
 ///
 /// # Errors
 /// Returns an error message if the contender doesn't exist, lacks the shape or the wait, or gets a wrong

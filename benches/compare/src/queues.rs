@@ -1,9 +1,9 @@
 //! Queues: the same shapes, with one queue for each edge.
 //!
-//! All threads wait in the way that the other contenders do: they yield or spin. With the channels' own
-//! blocking calls, which park, the benchmark would measure wake-ups. Events are copied from queue to queue,
-//! so a fan-out sends each event several times. If a queue takes only one producer, each producer gets its
-//! own queue, and the stage reads them in turn.
+//! All threads wait by yielding or spinning, like the other contenders. The channels' own blocking calls park
+//! the thread, so using them would measure wake-up latency. Events are copied from queue to queue, so a
+//! fan-out sends each event several times. If a queue supports only one producer, each producer gets its own
+//! queue, and the stage reads the queues in turn.
 
 mod channels;
 mod rtrb;
@@ -16,8 +16,8 @@ use crate::Outcome;
 use crate::shape::{Hint, Pause, Shape, Waiting, Yield};
 use crate::work::BATCH;
 
-/// The shapes that queues can do. They have no pollers, no translators and no way to run without content.
-/// Long events are left out because every queue would copy them.
+/// The shapes that queues support. Queues have no pollers, no translators and no empty events. Large events
+/// are excluded because every queue would copy them.
 pub(crate) const SHAPES: &[Shape] = &[
     Shape::Unicast,
     Shape::UnicastBatch,
@@ -42,14 +42,14 @@ pub(crate) trait Queue: Sized + 'static {
     /// Creates a queue with this many slots.
     fn queue<T: Copy + Send + 'static>(slots: usize) -> (Self::Sender<T>, Self::Receiver<T>);
 
-    /// Creates `senders` senders, for a single queue if it takes several producers.
+    /// Creates `senders` senders. They share one queue if the queue supports multiple producers.
     fn fan_in<T: Copy + Send + 'static>(slots: usize, senders: usize) -> Sides<Self, T>;
 
     /// Sends a value if there is room. Returns whether it did.
     fn try_send<T: Copy + Send + 'static>(sender: &mut Self::Sender<T>, value: T) -> bool;
 
-    /// Sends the next `count` values, in one call if the queue can. Returns how many it sent: all, one or
-    /// none.
+    /// Sends the next `count` values, in one call if the queue supports batches. Returns the number sent,
+    /// which is `count`, 1 or 0.
     fn try_send_all<T: Copy + Send + 'static>(
         sender: &mut Self::Sender<T>,
         values: &mut (impl Iterator<Item = T> + Clone),

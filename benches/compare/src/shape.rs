@@ -27,7 +27,7 @@ pub enum Shape {
     Raw,
     /// `Raw` with ten events in each publication.
     RawBatch,
-    /// Three stages in a row, each of which uses what the one before has written.
+    /// Three stages in a row. Each stage uses the previous stage's result.
     Pipeline,
     /// Two stages side by side, and a third that needs the results of both.
     Diamond,
@@ -137,7 +137,8 @@ impl FromStr for Waiting {
     }
 }
 
-/// What a thread does between two polls. It is a type, so that the loops are compiled for each.
+/// What a thread does between two polls. This is a trait, so that the loops are monomorphized for each kind
+/// of pause.
 pub(crate) trait Pause: Copy + Send + Sync + 'static {
     fn pause(self);
 
@@ -179,9 +180,9 @@ impl Pause for YieldLater {
     }
 }
 
-/// `P` with a rest after small batches, for two threads that may each have a core. Without the rest they run
-/// in lockstep, limited by core-to-core latency. This project's stages rest when they measure a gain; this
-/// one always rests.
+/// Like `P`, but also pauses briefly after a small batch. This is for two threads that may each have their
+/// own core. Without the pause, they run in lockstep and are limited by core-to-core latency. This project's
+/// stages pause only when they measure a benefit, but this type always pauses.
 #[derive(Clone, Copy)]
 pub(crate) struct Resting<P>(pub(crate) P);
 

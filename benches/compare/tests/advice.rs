@@ -1,4 +1,4 @@
-//! Tests of the program `advice`: every pair runs with right results, and gets a line.
+//! Tests the program `advice`. Every pair of pipelines must give correct results and print one line.
 
 mod ran;
 

@@ -1,5 +1,5 @@
-//! Tests of the expected results. They must be what the stages compute event by event, and any other result
-//! must fail.
+//! Tests the expected results. They must match what the stages compute event by event, and any other result
+//! must be rejected.
 #![allow(
     dead_code,
     unreachable_pub,

@@ -1,8 +1,8 @@
 //! Counts the instructions of the hot path. Each bench runs in its own process, under valgrind.
 //!
-//! Times vary from run to run, but these counts are repeatable if no thread waits. So the ring has room for
-//! all events, a stage starts when upstream stages have handled everything, and every poll finds an event.
-//! `instructions::MEASURES` says how each bench is counted.
+//! Timings vary from run to run, but instruction counts are repeatable as long as no thread waits. To avoid
+//! waiting, the ring has room for all events, a stage starts only after its upstream stages have finished,
+//! and every poll finds an event. `instructions::MEASURES` defines how each bench is counted.
 
 #![forbid(unsafe_code)]
 

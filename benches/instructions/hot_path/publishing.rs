@@ -11,8 +11,8 @@ use crate::counted;
 
 const SUM: u64 = EVENTS * (EVENTS - 1) / 2;
 
-/// Counts how `$publish` publishes the numbers below `EVENTS` while the stage sleeps. The stage checks their
-/// sum afterwards.
+/// Counts the instructions that `$publish` needs to publish the numbers below `EVENTS` while the stage
+/// sleeps. The stage checks their sum afterwards.
 macro_rules! published {
     ($producers:ident, $wait:ident, |$producer:ident| $publish:expr) => {
         published!(u64, $producers, $wait, |$producer| $publish)

@@ -1,9 +1,9 @@
 //! The cost of an event, and of a batch, on the thread of a stage.
 //!
-//! Each bench runs two pipelines of the same kind at once, the second with more events. Subtracting their
-//! counts cancels a thread's fixed costs. No stage waits while it is counted: it is held until all events are
-//! published and its upstream stages have handled them. The producer is dropped only afterwards, because a
-//! stage that sees the shutdown does extra checks before each batch.
+//! Each bench runs two identical pipelines at once, the second with more events. Subtracting their counts
+//! cancels out a thread's fixed costs. No stage waits while it is being counted, because it is blocked until
+//! all events are published and its upstream stages have handled them. The producer is dropped only
+//! afterwards, because a stage that sees the shutdown does extra checks before each batch.
 
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
 use std::sync::Arc;
@@ -38,8 +38,8 @@ impl Handler<u64> for Total {
     }
 }
 
-/// Holds stages before their first event. They sleep in a system call, which takes the same instructions
-/// however long it lasts.
+/// Blocks stages before their first event. The stages sleep in a system call, whose instruction count doesn't
+/// depend on its duration.
 struct Held(Vec<(&'static str, PipeWriter)>);
 
 impl Held {
@@ -50,7 +50,7 @@ impl Held {
         reader
     }
 
-    /// Releases one stage after the other, and waits until it has handled all events.
+    /// Unblocks the stages one at a time, and waits for each stage to handle all events.
     fn release(self, monitor: &Monitor, events: u64) {
         for (name, mut writer) in self.0 {
             writer.write_all(&[0]).expect("the stage reads");
@@ -96,8 +96,8 @@ macro_rules! counted_twice {
     }};
 }
 
-/// A first stage that reads events: a closure without a list, with one producer or several, and batches of
-/// `$batch`.
+/// A first stage that reads events. Its handler is a closure without an argument list. The pipeline has one
+/// or several producers, and a batch size of `$batch`.
 macro_rules! closure {
     ($producers:ident, $batch:expr) => {
         counted_twice!(|held, total| {

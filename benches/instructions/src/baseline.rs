@@ -59,8 +59,8 @@ impl Baseline {
         self.figures.iter().find(|(measure, _)| measure == name).map(|(_, figure)| *figure)
     }
 
-    /// Returns a sentence for each result that has grown by more than [`TOLERANCE`], and for each measure
-    /// that is missing on one side.
+    /// Returns a message for each result that has grown by more than [`TOLERANCE`], and for each measurement
+    /// that is missing from either the baseline or the new results.
     pub fn faults(&self, figures: &[Figure]) -> Vec<String> {
         let mut faults = Vec::new();
         for (measure, is) in figures {

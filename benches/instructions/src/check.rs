@@ -1,4 +1,4 @@
-//! Compares the counts of the benches with the baseline, or makes them the baseline with `--accept`. It reads
+//! Compares the instruction counts with the baseline. With `--accept`, saves them as the new baseline. Reads
 //! gungraun's summaries from standard input.
 
 #![forbid(unsafe_code)]

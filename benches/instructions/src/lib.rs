@@ -11,7 +11,7 @@ pub use baseline::{ACCEPT, Baseline, TOLERANCE, compiler, grown, table, with_tab
 pub use counts::{Counts, Figure, figures};
 pub use measures::{Counted, MEASURES, Measure};
 
-/// The number of events or polls behind each mean. It is a multiple of every batch size.
+/// The number of events or polls that each mean is taken over. It is a multiple of every batch size.
 pub const EVENTS: u64 = 102_400;
 
 /// The number of events in the smaller of two pipelines. The larger one has [`EVENTS`] more. Subtracting

@@ -18,8 +18,8 @@ pub struct Measure {
 pub enum Counted {
     /// The mean of all counted instructions. The bench does the same thing [`EVENTS`](crate::EVENTS) times.
     Calls,
-    /// The difference between two threads, given by their numbers, where the main thread is 1. The second
-    /// thread has handled [`EVENTS`](crate::EVENTS) more events than the first.
+    /// The difference between the counts of two threads. Threads are numbered from 1, the main thread. The
+    /// second thread has handled [`EVENTS`](crate::EVENTS) more events than the first.
     Threads(usize, usize),
     /// The cost of a batch without its events, derived from two per-event measures with these batch sizes.
     Batches([(&'static str, u32); 2]),
@@ -30,8 +30,8 @@ const fn calls(name: &'static str, each: &'static str, what: &'static str) -> Me
     Measure { name, each, what, counted: Counted::Calls }
 }
 
-/// A bench with two pipelines, started one after the other, with `threads` threads each. It counts thread
-/// `number` of both.
+/// A bench that starts two pipelines one after the other, each with `threads` threads. It counts thread
+/// `number` of each pipeline.
 const fn thread(name: &'static str, (number, threads): (usize, usize), what: &'static str) -> Measure {
     let counted = Counted::Threads(1 + number, 1 + threads + number);
     Measure { name, each: "an event", what, counted }

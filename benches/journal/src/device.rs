@@ -78,7 +78,8 @@ pub fn sync_direct(place: &Path) -> Outcome<Figure> {
     Ok(meter.microseconds(writes))
 }
 
-/// Measures such writes of 1 MiB, two at a time, with one sync at the end. Returns NaN if the OS refuses.
+/// Measures direct writes of 1 MiB, two at a time, with one sync at the end. Returns NaN if the OS doesn't
+/// allow direct writes.
 pub fn write_direct(place: &Path) -> Outcome<Figure> {
     const PIECE: u64 = 1 << 20;
     let Some(file) = opened_directly(place, OFlags::empty())? else { return Ok(REFUSED) };

@@ -4,14 +4,14 @@
 //! cd benches/journal && cargo run --release -- [DIRECTORY [ROUNDS [ONLY]]]
 //! ```
 //!
-//! `ONLY` selects the measures whose names contain it. Rates are in M events/s, with events of 128 bytes,
-//! unless a name says otherwise. Direct writes to the device (`O_DIRECT`) come from memory in huge pages, as
-//! those of the journal do.
+//! `ONLY` filters measurements by a substring of their name. Rates are in M events/s with 128-byte events,
+//! unless the name says otherwise. Direct writes to the device (`O_DIRECT`) use buffers in huge pages, as the
+//! journal does.
 //!
-//! The last column shows how much CPU other processes used meanwhile. Under load, a thread that sleeps in a
-//! sync is rescheduled late: by up to 4 ms on a non-preemptive kernel. That is no fault of the device or the
-//! journal. So compare the ratios within rounds (median and best), the best rates, and the CPU time per
-//! event, which other processes hardly affect.
+//! The last column shows how much CPU other processes used during the measurement. Under load, a thread that
+//! sleeps in a sync is rescheduled late, by up to 4 ms on a non-preemptive kernel. Neither the device nor the
+//! journal causes this delay. So compare the numbers that other processes hardly affect: the per-round ratios
+//! (median and best), the best rates, and the CPU time per event.
 
 mod device;
 mod meter;
@@ -42,7 +42,7 @@ const SLICE: Duration = Duration::from_millis(500);
 /// Returns a result. It gets a directory of its own.
 type Measure = fn(&Path) -> Outcome<Figure>;
 
-/// The measures with their names. The first of a group is compared with the others.
+/// The measurements and their names. The first measurement in a group is compared with the others.
 const MEASURES: &[(&str, Measure)] = &[
     ("device: µs an fdatasync of 4 KiB", device::sync::<4096>),
     ("device: µs a write of 128 KiB and fdatasync", device::sync::<{ 128 << 10 }>),

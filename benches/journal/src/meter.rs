@@ -1,4 +1,4 @@
-//! Meters: the time and the CPU time of a measure, and the load by other processes.
+//! Measures elapsed time, CPU time, and the load from other processes.
 
 use std::fs;
 use std::time::{Duration, Instant};

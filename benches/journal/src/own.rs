@@ -10,8 +10,8 @@ use disruptor_pipeline::disruptor;
 use crate::meter::{Figure, Meter};
 use crate::{BATCH, EVENT, Outcome, SLICE};
 
-/// Opens a journal, and writes until its segments have their full size and the next one is ready, so that the
-/// steady state is measured.
+/// Opens a journal and brings it to its steady state. It writes until segments have reached their full size
+/// and the next segment is ready.
 fn open(options: Options, place: &Path) -> Outcome<Journal> {
     let directory = place.join("journal");
     let mut journal = options.open(&directory)?;
@@ -100,8 +100,8 @@ fn one_by_one(mut journal: Journal) -> Outcome<Figure> {
     Ok(meter.rate(events))
 }
 
-/// A producer that publishes batches while the ring, which holds 64 of them, has room. Each sync covers all
-/// batches that have accumulated. Both threads block while they wait, as the peers' threads do.
+/// A producer publishes batches whenever there is room in the ring, which holds 64 batches. Each sync covers
+/// all batches that have accumulated. Both threads block while they wait, as the other libraries' threads do.
 pub fn ring_in_flight(place: &Path) -> Outcome<Figure> {
     by_the_ring(open(Options::new(), place)?)
 }

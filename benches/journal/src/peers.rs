@@ -9,11 +9,11 @@ use redb::{Database, Durability, TableDefinition};
 use crate::meter::{Figure, Meter};
 use crate::{BATCH, EVENT, FLIGHT, Outcome, SLICE};
 
-/// okaywal with `THREADS` threads. Each thread waits until its own batch, which is an entry, is durable.
-/// okaywal uses one sync for entries that come together.
+/// okaywal with `THREADS` threads. Each thread writes a batch as one entry and waits until it is durable.
+/// okaywal uses one sync for concurrent entries.
 ///
-/// The options are those of its documentation, with files of 1 MiB that it reuses. With `LogVoid` it keeps
-/// nothing: it forgets what is in a full file.
+/// The options follow okaywal's documentation, with reused 1 MiB files. With `LogVoid`, okaywal discards a
+/// file's contents once the file is full.
 pub fn okaywal<const THREADS: usize>(place: &Path) -> Outcome<Figure> {
     let log = WriteAheadLog::recover(place.join("okaywal"), LogVoid)?;
     let events = AtomicU64::new(0);
@@ -48,8 +48,8 @@ pub fn redb_grouped(place: &Path) -> Outcome<Figure> {
     transactions(place, FLIGHT, |_| Durability::Immediate)
 }
 
-/// redb with a transaction for each batch. Only every 64th is durable, and makes the earlier ones durable,
-/// too. This is redb's own way to save syncs.
+/// redb with one transaction per batch. Only every 64th transaction is durable, which also makes the earlier
+/// transactions durable. This is redb's own way to reduce the number of syncs.
 pub fn redb_relaxed(place: &Path) -> Outcome<Figure> {
     let durability =
         |number: u64| if number % FLIGHT == FLIGHT - 1 { Durability::Immediate } else { Durability::None };

@@ -44,7 +44,7 @@ impl Mapped {
     }
 
     fn ring(&self) -> &Ring {
-        // SAFETY: the file has this size, and zeros are a value of each field. Slots are cells.
+        // SAFETY: the file has this size, and all-zero bytes are valid for every field. Slots are cells.
         unsafe { &*self.0.as_ptr().cast() }
     }
 }
@@ -91,7 +91,7 @@ impl Writer<'_> {
     }
 }
 
-/// Waits for more events than `next`, checks them, and returns how many there are now.
+/// Waits until more than `next` events are published, checks the new events, and returns the new total.
 #[inline(always)]
 fn read(ring: &Ring, reader: usize, next: u64, yields: bool) -> u64 {
     let mut polls = 0;

@@ -76,7 +76,7 @@ impl Contender for Iceoryx2 {
     fn read(&self, _: usize, events: u64, ready: &mut dyn FnMut()) {
         let service = service("events");
         let subscriber = subscriber(&service);
-        // Until both sides are connected, the publisher drops what its buffer can't take.
+        // Until both sides are connected, the publisher drops events that don't fit in its buffer.
         while service.dynamic_config().number_of_publishers() == 0 {
             std::thread::sleep(Duration::from_millis(1));
         }

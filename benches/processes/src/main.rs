@@ -1,4 +1,4 @@
-//! Compares ways to pass events of 64 bytes between processes, in rounds in which each contender has a turn:
+//! Compares ways to pass 64-byte events between processes, in interleaved rounds:
 //!
 //! ```sh
 //! cd benches/processes
@@ -30,7 +30,7 @@ const CONTENDERS: [(&str, &dyn Contender); 4] = [
     ("iceoryx2", &iceoryx2::Iceoryx2),
 ];
 
-/// Removes the files of the last race that disruptor-mp has left for its readers.
+/// Removes the files that disruptor-mp left behind for its readers in the previous run.
 fn remove_leftovers() {
     for file in std::fs::read_dir("/dev/shm").expect("shared memory").flatten() {
         if file.file_name().to_string_lossy().starts_with(&race::ring("")) {

@@ -1,4 +1,4 @@
-//! The measures. Each returns one result for a server, or none if the server has no such function.
+//! The measurements. Each returns one result for a server, or nothing if the server lacks the feature.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -80,7 +80,7 @@ fn closed_loop(target: &Target, clients: usize, batch: usize, limit: Duration) -
     })
 }
 
-/// One request that publishes 2 M events, and is acknowledged meanwhile: M events/s.
+/// Publishes 2 M events in one streaming request, with acks arriving while it is sent. Returns M events/s.
 pub(crate) fn one_stream(target: &Target) -> Outcome<Option<f64>> {
     if target.kind != Kind::Ours {
         return Ok(None);
@@ -166,7 +166,7 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
         thread::sleep(
             (started + number * Duration::from_micros(100)).saturating_duration_since(Instant::now()),
         );
-        // If the server is late, the event waits for it, and this time counts.
+        // If the server falls behind, the time that the event has to wait counts towards its latency.
         let time = now();
         let mut connection: Connection = match idle.pop_front() {
             Some(connection) => connection,
@@ -183,8 +183,8 @@ fn live(target: &Target) -> Outcome<Vec<Span>> {
 }
 
 /// Returns the periods in which the whole machine stalled, as a VM does when its host deschedules it. Only a
-/// real-time thread can distinguish these from a busy machine, so this returns `None` without permission for
-/// one.
+/// real-time thread can distinguish a stall from a busy machine. Returns `None` if the process may not create
+/// real-time threads.
 fn find_pauses(has_ended: &AtomicBool) -> Option<Vec<Span>> {
     let thread = std::fs::read_link("/proc/thread-self").ok()?;
     let chrt = Command::new("chrt").args(["--fifo", "--pid", "1"]).arg(thread.file_name()?).status();

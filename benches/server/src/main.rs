@@ -5,10 +5,10 @@
 //! cargo run --profile installed -- [DIRECTORY [ROUNDS [ONLY]]]
 //! ```
 //!
-//! `ONLY` selects the measures whose names contain it. Everything runs on the same processors: servers,
-//! clients and readers. An event has 128 bytes of JSON, and is on the disk when it is acknowledged. The
-//! ratios are those of each round, and then their median. Needs `redis-server`; without it, its column stays
-//! empty.
+//! `ONLY` filters measurements by a substring of their name. Servers, clients and readers all share the same
+//! CPUs. An event has 128 bytes of JSON, and is on disk when it is acknowledged. The output shows each
+//! round's ratio, followed by the median ratio. The Redis column stays empty unless `redis-server` is
+//! installed.
 
 mod load;
 mod target;

@@ -22,12 +22,12 @@ use crate::usage::Usage;
 /// A JVM runs warm-up rounds first, so its timeout is multiplied by this factor.
 const WARM_UP: u32 = 4;
 
-/// A JVM reports the best of this many rounds, so every other contender gets as many runs per round. Growth
-/// needs only one, because it omits LMAX.
+/// A JVM reports the best of this many internal rounds, so every other contender is run this many times per
+/// round. The growth section needs only one run, because it omits LMAX.
 const RUNS: usize = 4;
 
-/// Runs of round trips per round and contender. The OS interrupts about one trip in a hundred, at random; a
-/// run takes only a second.
+/// The number of ping-pong runs per round and contender. The OS interrupts about 1 % of round trips at
+/// random, and a run takes only a second.
 const TRIPS: usize = 3;
 
 /// Everything that all sections need.
@@ -41,8 +41,8 @@ impl Bench<'_> {
     /// Measures the sections that the options name, and replaces their figures.
     ///
     /// # Errors
-    /// Returns why nothing can be measured. A contender's failure isn't an error; it is recorded in the
-    /// results.
+    /// Returns an error if nothing can be measured. A contender's failure isn't an error; it is recorded in
+    /// the results.
     pub(crate) fn measure(&self, figures: &mut Figures) -> Result<(), String> {
         if !self.options.only.is_empty() {
             let list = self.contenders.list("contender", self.options.limit)?;
@@ -281,8 +281,8 @@ impl Bench<'_> {
         }))
     }
 
-    /// The slowest contender, and its throughput in `unicast`. All contenders get the same load, so all must
-    /// be able to sustain it.
+    /// The slowest contender, and its throughput in `unicast`. All contenders get the same load, so the
+    /// slowest must be able to sustain it.
     fn base(&self, throughput: Option<&Section>, list: &[(String, String)]) -> Result<(String, f64), String> {
         if self.options.quick {
             return Ok((String::new(), 0.1));

@@ -115,8 +115,8 @@ impl Reading {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LatencySection {
     pub(crate) conditions: Conditions,
-    /// The loads are percentages of this rate, in M events/s, which the contender `base_of` reached. A quick
-    /// run uses a fixed rate and an empty name.
+    /// The base rate in M events/s, which the contender `base_of` reached. Loads are percentages of this
+    /// rate. A quick run uses a fixed rate and leaves `base_of` empty.
     pub(crate) base: f64,
     pub(crate) base_of: String,
     pub(crate) series: Vec<LatencySeries>,

@@ -61,7 +61,8 @@ impl Java {
         self.with_options(&[], program)
     }
 
-    /// A command that runs one of the programs for a single round, which counts although the JVM is cold.
+    /// A command that runs one of the programs for a single round. The result is used even though the JVM is
+    /// cold.
     pub(crate) fn single_round(&self, program: &str) -> Command {
         self.with_options(&["-Dwarm-up=0", "-Dcounted=1"], program)
     }

@@ -24,7 +24,7 @@ struct Line(AtomicU64);
 pub(crate) fn latency() -> Option<f64> {
     let cores = core_affinity::get_core_ids()?;
     let [here, there] = *cores.get(..2)? else { return None };
-    // On a thread of its own, because the one that starts the contenders must stay unpinned.
+    // Use a separate thread, because the thread that starts the contenders must stay unpinned.
     thread::spawn(move || between(here, there)).join().ok()
 }
 
@@ -53,7 +53,7 @@ fn between(here: CoreId, there: CoreId) -> f64 {
                 break;
             }
         }
-        // After this number the other thread only waits, so it can't overwrite the end.
+        // Once it has written this number, the other thread only waits, so it can't overwrite the end marker.
         while line.0.load(Ordering::Acquire) != number {
             thread::yield_now();
         }

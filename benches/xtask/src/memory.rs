@@ -1,7 +1,8 @@
 //! Peak memory of a process.
 //!
-//! On Linux, a process inherits the peak memory of its parent. This process has read all results and is
-//! large, so contenders are started by a fresh copy of it, `xtask peak`, which is smaller than any contender.
+//! On Linux, a process inherits its parent's peak memory figure. This process is large, because it has read
+//! all results. Contenders are therefore started by a fresh process, `xtask peak`, which is smaller than any
+//! contender.
 
 use std::process::Command;
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub(crate) fn peak(command: &Command, limit: Duration) -> Result<u64, String> {
     }
 }
 
-/// The task `peak`: the same, for a program that this process starts as its only child.
+/// Implements `xtask peak`, which runs a program as its only child and measures the child's peak memory.
 ///
 /// # Errors
 /// The program fails, or doesn't end within `limit`.

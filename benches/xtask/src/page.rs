@@ -23,7 +23,7 @@ pub(crate) const FIGURES: &str = "docs/reference/benchmarks/figures.json";
 
 const TEMPLATE: &str = include_str!("page/benchmarks.md");
 
-/// Text for one place of the template, and the charts that it shows: file names and SVG.
+/// The text for one placeholder in the template, and the charts that it references, as file names and SVG.
 #[derive(Default)]
 struct Piece {
     text: String,
@@ -63,7 +63,7 @@ fn render(figures: &Figures) -> (String, Vec<(String, String)>) {
     (page, charts)
 }
 
-/// The pieces by the names that the template has for them, in the page's order.
+/// The template's placeholders and their contents, in page order.
 fn pieces(figures: &Figures) -> Vec<(&'static str, Piece)> {
     let runs = Runs::of(figures);
     let mut pieces = vec![
@@ -79,7 +79,7 @@ fn pieces(figures: &Figures) -> Vec<(&'static str, Piece)> {
     pieces
 }
 
-/// The tables of a run that writes nothing. What was not measured is left out.
+/// The tables to print for a run that writes no files. Sections that weren't measured are omitted.
 pub(crate) fn tables(figures: &Figures) -> String {
     let mut text = String::new();
     for (name, piece) in pieces(figures) {

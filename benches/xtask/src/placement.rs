@@ -1,9 +1,9 @@
 //! Repeats runs during which the hypervisor has moved the machine's cores.
 //!
 //! A hypervisor moves virtual cores while they are idle. Two cores may share a cache at one moment and be on
-//! different dies at the next, where moving a cache line takes six times as long. So this latency is measured
-//! before and after each run. A run waits for the usual placement, and is repeated if the cores moved
-//! meanwhile. This applies to all contenders.
+//! different dies the next. Moving a cache line between dies takes six times as long. Core-to-core latency is
+//! therefore measured before and after each run. A run waits for the usual placement, and is repeated if the
+//! cores moved during the run. This applies to all contenders.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,16 +14,16 @@ use crate::statistics::median;
 
 /// Latencies that differ by less than this factor belong to the same placement.
 const SAME_PLACEMENT_FACTOR: f64 = 1.5;
-/// The number of samples used to find the usual placement. They span half a minute, because cores may stay
-/// put for ten seconds. A placement must have a tenth of the samples, because better ones exist that hardly
-/// ever occur.
+/// The number of samples used to find the usual placement. The samples span half a minute, because cores may
+/// stay put for ten seconds. A placement counts only if it appears in a tenth of the samples, because some
+/// faster placements are too rare to wait for.
 const MANY: usize = 60;
 const OFTEN: usize = MANY / 10;
 /// The pause between two of these measurements, as a multiple of `IDLE`.
 const APART: u32 = 3;
 /// The pause between two measurements. The hypervisor moves only cores that idle.
 const IDLE: Duration = Duration::from_millis(150);
-/// The maximum wait for the usual placement to return, if it returned last time.
+/// The maximum wait for the usual placement to return, provided that the previous wait succeeded.
 const MAX_SETTLE_TIME: Duration = Duration::from_secs(20);
 /// The maximum number of attempts for a run.
 const MAX_ATTEMPTS: u32 = 4;
@@ -90,7 +90,8 @@ impl Placement {
         });
     }
 
-    /// The times of the runs that count; `None` if there were none, or there is one core.
+    /// The core-to-core latencies of the accepted runs. `None` if there were no such runs, or there is only
+    /// one core.
     pub(crate) fn line(&self) -> Option<Line> {
         let Self { lines, again, elsewhere, .. } = self;
         Some(Line {
@@ -152,7 +153,7 @@ fn alike(a: f64, b: f64) -> bool {
 mod tests {
     use super::*;
 
-    /// A placement whose measurements give these times, and from then on the last one.
+    /// A placement whose measurements return these latencies, and then keep repeating the last value.
     fn placement(lines: &[f64]) -> Placement {
         let mut lines = lines.to_vec();
         lines.reverse();

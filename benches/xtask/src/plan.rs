@@ -123,11 +123,11 @@ pub(crate) const CROWDS: [Crowd; 4] = [
 /// producers, and events of 16 KiB.
 pub(crate) const MEMORY: [&str; 4] = ["unicast", "diamond", "sequencer", "long-array"];
 
-/// Enough events to fill a queue of 65,536 for each of three producers. More don't change the memory.
+/// Enough events for three producers to fill a 65,536-slot queue each. More events don't increase memory use.
 pub(crate) const MEMORY_EVENTS: u64 = 200_000;
 
-/// The events of a round. Many threads get fewer, so that a round of every contender takes some seconds at
-/// most.
+/// The number of events per round. Cases with many threads get fewer events, so that no contender's round
+/// takes more than a few seconds.
 pub(crate) fn events(part: Part, events: u64, threads: u64) -> u64 {
     match part {
         Part::Throughput | Part::Latency => events,
@@ -136,8 +136,9 @@ pub(crate) fn events(part: Part, events: u64, threads: u64) -> u64 {
     }
 }
 
-/// The events per round of a shape, as in LMAX's tests: a fifth as many if three producers publish single
-/// events. `long-array` gets fewer, because its 16 KiB events are two thousand times as large.
+/// The number of events per round for a shape. As in LMAX's tests, three producers that publish single events
+/// get a fifth of the usual number. `long-array` gets fewer events, because its 16 KiB events are two
+/// thousand times as large.
 pub(crate) fn shape_events(shape: &str, events: u64) -> u64 {
     match shape {
         "sequencer" | "three-to-three" => (events / 5).max(1_000),

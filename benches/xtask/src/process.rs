@@ -33,7 +33,7 @@ pub(crate) fn run(command: &mut Command, limit: Duration) -> Ended {
         Err(RecvTimeoutError::Timeout) => return stopped(&mut child),
         Err(RecvTimeoutError::Disconnected) => String::new(),
     };
-    // It has closed its output and should end at once, but may still run out of time.
+    // The child has closed its output and should exit immediately, but it may still time out.
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ended::Printed(text),
@@ -49,13 +49,13 @@ pub(crate) fn run(command: &mut Command, limit: Duration) -> Ended {
 }
 
 fn stopped(child: &mut Child) -> Ended {
-    // Both calls fail only if the process has just exited by itself, which is still too late.
+    // Both calls fail only if the process has just exited on its own, which still counts as a timeout.
     let _ = child.kill();
     let _ = child.wait();
     Ended::OutOfTime
 }
 
-/// Reads a pipe to its end on a thread of its own, which sleeps in the kernel while there is nothing.
+/// Reads a pipe to its end on a separate thread, which sleeps in the kernel while the pipe is empty.
 fn collected(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
     let (sender, receiver) = channel();
     thread::spawn(move || {

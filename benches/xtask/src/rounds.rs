@@ -1,4 +1,4 @@
-//! Interleaved rounds: every contender has one turn in each, and the order rotates.
+//! Interleaved rounds. Every contender runs once per round, and the order rotates between rounds.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -27,8 +27,8 @@ pub(crate) struct Case {
     pub(crate) command: Box<dyn Fn() -> Command>,
 }
 
-/// Measures all cases, and returns a series for each, in the same order. Neighbours with the same group and
-/// value run one after the other in each round.
+/// Measures all cases, and returns one series per case, in the same order. Adjacent cases with the same group
+/// and value run back to back in each round.
 pub(crate) fn measure(
     cases: &[Case],
     rounds: usize,

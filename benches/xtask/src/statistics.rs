@@ -13,7 +13,7 @@ pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     }
 }
 
-/// The order of `count` contenders in a round. Each round starts with the next one.
+/// The order of `count` contenders in a round. The starting contender advances by one each round.
 pub(crate) fn rotated(count: usize, round: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |place| (place + round) % count)
 }
@@ -49,11 +49,11 @@ pub(crate) struct Ratio {
     pub(crate) median_at_least: bool,
 }
 
-/// `None` if either has no reading, or this project never ended in time.
+/// `None` if either side has no reading, or if this project timed out in every round.
 pub(crate) fn ratio(own: &[Reading], peer: &[Reading]) -> Option<Ratio> {
     let (own_best, peer_best) = (best(own)?.rate()?, best(peer)?);
-    // Each ratio, and whether the peer's reading is a bound. If this project timed out, its bound is used,
-    // which overstates its rate; the ratio of the best rounds is shown beside the median.
+    // Each round's ratio, and whether the peer's reading is only a bound. If this project timed out, its
+    // bound is used, which overstates its rate. The ratio of the best rounds is shown beside the median.
     let rounds = own.iter().zip(peer).filter_map(|(own, peer)| {
         let ratio = own.rate().or(own.bound())? / peer.rate().or(peer.bound())?;
         Some((ratio, peer.rate().is_none()))

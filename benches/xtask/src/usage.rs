@@ -1,4 +1,4 @@
-//! CPU time that others take while something is measured: other processes, and other virtual machines.
+//! Measures the CPU time that other processes and other virtual machines use during a benchmark.
 //!
 //! `/proc/stat` counts all CPU time. Subtracting this process and its children leaves the time of all others,
 //! including processes that started and exited meanwhile. Formats: `man 5 proc_stat`, `man 5 proc_pid_stat`.

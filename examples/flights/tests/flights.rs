@@ -212,7 +212,8 @@ fn unusable_input_is_refused_with_its_cause() {
     }
 }
 
-/// Writes a journal of the sample as the first release did: each line with its number before it.
+/// Writes the sample as a journal in the first release's format, which prefixes each line with its line
+/// number.
 fn journal_of_sample(path: &Path) -> Journal {
     let mut journal = Options::new().segment_size(1 << 20).open(path).expect("a journal");
     for (number, line) in (1_u64..).zip(SAMPLE.lines()) {

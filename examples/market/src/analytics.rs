@@ -21,7 +21,8 @@ pub struct Figures {
     pub value: u64,
     /// The present minute.
     pub bar: Bar,
-    /// The mean of the logarithmic returns between trades, and the sum of their squared distances to it.
+    /// The mean of the logarithmic returns between trades, and the sum of their squared deviations from the
+    /// mean.
     returns: (f64, f64),
 }
 

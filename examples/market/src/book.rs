@@ -1,4 +1,5 @@
-//! An order book: the best price trades first, and at one price the oldest order.
+//! An order book with price-time priority: the best price trades first, and the oldest order wins at equal
+//! prices.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,8 +17,8 @@ pub struct Book {
 }
 
 impl Book {
-    /// Matches an order against the resting orders, and rests the remainder, unless it is a market order.
-    /// Calls `done` with each order that is filled or cancelled.
+    /// Matches an order against the resting orders. Any remainder is added to the book, unless the order is a
+    /// market order. Calls `done` for each order that is filled or cancelled.
     pub fn submit(&mut self, mut order: Order, mut traded: impl FnMut(Trade), mut done: impl FnMut(Order)) {
         while order.quantity > 0 {
             let (best, is_good) = match order.side {

@@ -24,12 +24,12 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Starts the exchange in this directory. It continues where it stopped.
+    /// Starts the exchange in this directory, resuming from any state stored there.
     ///
     /// # Errors
     /// Returns an error if its files can't be used.
     pub fn start(directory: &Path) -> Result<Self, BoxError> {
-        // Open it once here, so that a bad path fails at startup rather than inside the agent.
+        // Open the storage once here, so that a bad path fails at startup rather than inside the agent.
         drop(Storage::open(directory)?);
         let (state, figures) = (Arc::<Mutex<State>>::default(), Arc::<Mutex<BTreeMap<_, _>>>::default());
         let (own_state, own_figures, files) =
@@ -51,7 +51,8 @@ impl Exchange {
                 .agent(AgentOptions::new("storage", storage).accepts(|message| {
                     matches!(message, Market::Trade(_) | Market::Bar(_) | Market::Alert(..))
                 }))
-                // A restarted feed must still find the ids of the orders that it has sent.
+                // The id window must be large enough to deduplicate the orders that a restarted feed sends
+                // again.
                 .stream(Options::new().id_window(1_000_000))
                 .durable(directory.join("stream"))
                 .start()?;

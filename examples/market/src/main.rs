@@ -68,7 +68,7 @@ fn run() -> Result<(), BoxError> {
     let begun = Instant::now();
     let feed = thread::spawn(move || -> Result<(), BoxError> {
         match file {
-            // The file's orders have no numbers of their own, so they are new each time.
+            // Orders in a file have no order numbers, so every run treats them as new orders.
             Some(file) => {
                 csv::read(&file)?.into_iter().try_for_each(|message| gate.import(message).map(drop))?
             }

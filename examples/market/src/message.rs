@@ -116,7 +116,7 @@ pub struct Twap {
     pub pause: u64,
 }
 
-/// The name of what is traded: 1 to 8 ASCII letters, digits, dots and dashes.
+/// A ticker symbol: 1 to 8 ASCII letters, digits, dots and dashes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Symbol([u8; 8]);

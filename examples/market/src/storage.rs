@@ -94,7 +94,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Writes a file with a line for each trade. After a crash, the same first trade gives the same name.
+    /// Writes a file with one line per trade. The file is named after its first trade, so a rewrite after a
+    /// crash uses the same name.
     fn write_history(&self, trades: &[(i64, Trade)]) -> Result<(), BoxError> {
         let Some((first, _)) = trades.first() else { return Ok(()) };
         let path = self.history.join(format!("trades-{first:012}.ndjson.gz"));

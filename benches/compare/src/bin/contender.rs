@@ -1,8 +1,8 @@
 //! Runs one contender with one shape in one process: `contender CONTENDER SHAPE EVENTS [WAIT]`.
 //!
-//! The last line of the output is one number: millions of events a second. The exit code is 1 if the
-//! contender can't do the shape or its result was wrong, and 2 if the arguments are wrong. `contender --list`
-//! prints a line `CONTENDER SHAPE` for each pair.
+//! The last line of the output is the throughput in millions of events a second. The exit code is 1 if the
+//! contender doesn't support the shape or its result was wrong, and 2 if the arguments are invalid.
+//! `contender --list` prints a line `CONTENDER SHAPE` for each supported pair.
 
 use std::process::ExitCode;
 

@@ -26,8 +26,8 @@ pub(super) fn unicast<const BATCH: i64, W: WaitStrategy + 'static>(events: i64, 
     checked(sum, sum_below(events), begun, Some(ended))
 }
 
-/// Both threads are pinned, the stage first: disruptor-rs accepts only cores that the thread of its builder
-/// may use.
+/// Pins both threads. The stage is pinned first, because disruptor-rs accepts only cores in the affinity mask
+/// of the thread that builds the pipeline.
 pub(super) fn pinned<const BATCH: i64, W: WaitStrategy + 'static>(events: i64, wait: W) -> Outcome {
     apart(move |cores| {
         let (last, lasts) = channel();

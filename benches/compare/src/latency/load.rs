@@ -1,6 +1,5 @@
-//! An open loop: events are due at a fixed rate, whether or not earlier ones are handled. The latency of an
-//! event counts from the moment at which it was due, so it needs no correction for events that others have
-//! delayed.
+//! An open-loop load: events are scheduled at a fixed rate, whether or not earlier events have been handled.
+//! Latency is measured from an event's scheduled time, so it needs no correction for coordinated omission.
 
 use std::hint;
 use std::sync::mpsc::channel;
@@ -40,7 +39,7 @@ pub(super) fn measured(link: &impl Link, rate: i64, seconds: i64) -> Result<Late
     let mut now = begun;
     for event in 0..all {
         let due = begun + (event as f64 * interval) as i64;
-        // This reads the clock only if no event is due, so that a late sender doesn't become later.
+        // Read the clock only if no event is due, so that a late sender doesn't fall further behind.
         while now < due {
             hint::spin_loop();
             now = clock::now(&clock);

@@ -2,9 +2,9 @@
 //! second stage sends it back through another ring. The first stage records how long that took, yields for a
 //! microsecond, and sends the next number.
 //!
-//! Each number is sent with a jitter of up to 255 ns. A waiting thread polls in a loop. If numbers always
-//! arrived at the same point of that loop, the benchmark would measure only that point, and vary by a third
-//! from day to day.
+//! Each number is sent with a jitter of up to 255 ns, because a waiting thread polls in a loop. If numbers
+//! always arrived at the same point in that loop, the benchmark would measure only that point, and results
+//! would vary by a third from day to day.
 //!
 //! The pause is the expected interval between two pings. A longer round trip delays later pings, and
 //! HdrHistogram's correction adds their latencies.
@@ -67,8 +67,8 @@ pub(super) fn measured(link: &impl Link, events: i64) -> Result<Latencies, Strin
     let (mut first, there) = link.start(all, answer);
     first(0);
     hand_over.send(first).expect("the receiver still waits");
-    // The shutdown order matters: first the outbound ring, then its stage, which owns the return ring, and
-    // then the return ring's stage.
+    // The shutdown order matters. Close the outbound ring first. Then join its stage, which owns the return
+    // ring. Finally, join the return ring's stage.
     let (latencies, ask) = result.recv().map_err(|_| "the last answer never came".to_owned())??;
     drop(ask);
     there();

@@ -12,7 +12,7 @@ use crate::work::{
 };
 use crate::{Outcome, checked};
 
-/// Three stages in a row, each of which uses what the one before has written.
+/// Three stages in a row. Each stage uses the previous stage's result.
 pub(super) fn pipeline<P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, SMALL>::new(Function::default());
     let slots = &slots;

@@ -1,5 +1,5 @@
-//! The limit: for each shape, a ring written by hand for that shape alone. These rings can't stop and don't
-//! handle errors or panics: if something goes wrong, they hang.
+//! The upper bound on performance: a hand-written ring specialized for each shape. These rings have no
+//! shutdown and don't handle errors or panics, so they hang if something goes wrong.
 //!
 //! | file | content |
 //! |---|---|
@@ -24,8 +24,8 @@ use crate::work::BATCH;
 /// The stage handles everything that is there before it moves its cursor.
 const WHOLE: i64 = i64::MAX;
 
-/// The stage advances its cursor after this many events, which fit in the L1 cache. Among 256, 1,024, 4,096
-/// and unlimited, this was one of the fastest in every shape.
+/// The stage advances its cursor after this many events, so that a batch fits in the L1 cache. Of 256, 1,024,
+/// 4,096 and unlimited, this value was among the fastest in every shape.
 const PART: i64 = 1024;
 
 /// Runs a shape.

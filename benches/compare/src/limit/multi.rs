@@ -19,14 +19,14 @@ const N: i64 = LARGE as i64;
 /// This was faster than batches of the whole ring.
 const MAX_BATCH: usize = 4096;
 
-/// Returns the stamp that marks the slot of a published event. Stamps have their own array: inside the slots
-/// they made the ring twice as large, and slower.
+/// Returns the stamp that marks a slot as published. Stamps are kept in a separate array, because storing
+/// them in the slots doubled the ring's size and was slower.
 const fn round(sequence: i64) -> u32 {
     ((sequence >> LARGE.trailing_zeros()) + 1) as u32
 }
 
-/// One stage adds up the events, which come `BATCH` at a time. All events have one order, as they do for the
-/// other contenders. A `fetch_add` claims slots, and a stamp publishes each.
+/// One stage sums the events, which are published `BATCH` at a time. Events are totally ordered, as with the
+/// other contenders. A `fetch_add` claims slots, and a stamp publishes each slot.
 pub(super) fn sequencer<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, LARGE>::new(Value::default());
     let stamps: Box<[AtomicU32]> = (0..N).map(|_| AtomicU32::new(black_box(0))).collect();

@@ -9,7 +9,8 @@ use crossbeam_utils::CachePadded;
 
 use crate::shape::Pause;
 
-/// The progress of one thread: it is done with every sequence below. Only that thread writes it.
+/// A thread's progress: the thread has finished with every sequence below this value. Only that thread writes
+/// the cursor.
 #[derive(Default)]
 pub(crate) struct Cursor(CachePadded<AtomicI64>);
 
@@ -54,9 +55,9 @@ impl<E: Copy, const N: usize> Slots<E, N> {
         UnsafeCell::raw_get(unsafe { self.0.as_ptr().add(sequence as usize & (N - 1)) })
     }
 
-    /// Publishes `0..events`, `BATCH` at a time. It writes a slot once all `gates` are done with the slot's
-    /// last event. With `FETCHES` it prefetches the cache line that it writes eight lines later, as this
-    /// project does. That is faster in all shapes but the pipeline.
+    /// Publishes `0..events`, `BATCH` at a time. A slot is written once all `gates` have finished with its
+    /// previous event. With `FETCHES`, the producer prefetches eight cache lines ahead, as this project does.
+    /// Prefetching is faster in all shapes except `pipeline`.
     ///
     /// # Safety
     /// There is no other producer, and `write` uses only the producer's part of the slot.
@@ -78,7 +79,7 @@ impl<E: Copy, const N: usize> Slots<E, N> {
                     pause.pause();
                 }
             }
-            // While slots are next to each other and free, the loop checks nothing else.
+            // As long as the slots are contiguous and free, the loop does no other checks.
             let index = next as usize & (N - 1);
             let whole = (limit.min(events) - next).min((N - index) as i64) / BATCH;
             let first = self.at(next);
@@ -121,8 +122,8 @@ impl<E: Copy, const N: usize> Slots<E, N> {
         _ => 1,
     };
 
-    /// Prefetches, for writing, the cache lines eight lines after this batch, each line once. It leaves out
-    /// long events, because the core prefetches these itself.
+    /// Prefetches for writing, eight cache lines ahead of this batch. Each line is prefetched once. Large
+    /// events are skipped, because the hardware prefetcher handles them.
     #[inline(always)]
     fn fetch_ahead<const BATCH: i64>(&self, first: i64) {
         let size = size_of::<E>();
@@ -235,8 +236,8 @@ impl<E: Copy, const N: usize, P: Pause> Writer<'_, E, N, P> {
     }
 }
 
-/// Waits until all slots below `end` are free. Returns the end of the free slots. It isn't inlined, because
-/// the loop would then have fewer registers.
+/// Waits until all slots below `end` are free. Returns the end of the free range. This function isn't
+/// inlined, because inlining would leave fewer registers for the caller's loop.
 #[cold]
 #[inline(never)]
 fn limit_beyond<const N: usize, P: Pause>(gate: &Cursor, end: i64, pause: P) -> i64 {

@@ -55,8 +55,8 @@ where
     checked(result, expected, begun, Some(ended))
 }
 
-/// Publishes with one call for each batch. It isn't inlined: next to code that starts and joins threads, the
-/// compiler keeps the loop's state on the stack.
+/// Publishes with one call per batch. This function isn't inlined, because the compiler would spill the
+/// loop's state to the stack in a function that also starts and joins threads.
 ///
 /// # Safety
 /// There is no other producer, and `folded` is the cursor of the only stage.
@@ -95,7 +95,8 @@ pub(super) fn pinned<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outco
     apart(|cores| added::<BATCH, P>(events, pause, Some(cores)))
 }
 
-/// Chooses the faster variant: batches check for room each time, and single events check once for many.
+/// Chooses the faster variant. With batches, the producer checks for room before every batch. With single
+/// events, one check covers many events.
 fn added<const BATCH: i64, P: Pause>(events: i64, pause: P, cores: Option<Cores>) -> Outcome {
     if BATCH == 1 {
         added_by::<BATCH, false, P>(events, pause, cores)

@@ -1,5 +1,5 @@
-//! `crossbeam-channel` and `std::sync::mpsc`, bounded. They have no batches, so they send one event at a time
-//! where others publish several.
+//! Bounded `crossbeam-channel` and `std::sync::mpsc` channels. They have no batch API, so they send events
+//! one at a time even in the batched shapes.
 
 use std::sync::mpsc::{self, Receiver as StdReceiver, SyncSender};
 

@@ -26,7 +26,7 @@ fn send<Q: Queue, T: Copy + Send + 'static>(sender: &mut Q::Sender<T>, pause: im
 /// Sends a share of the numbers, `BATCH` at a time.
 #[inline(always)]
 fn send_share<Q: Queue, const BATCH: i64>(sender: &mut Q::Sender<i64>, pause: impl Pause, share: Range<i64>) {
-    // The rest, which is smaller than a batch, goes one by one, as it does for the other contenders.
+    // Leftover events that don't fill a batch are sent one by one, as with the other contenders.
     let whole = if BATCH == 1 { share.start } else { share.end - (share.end - share.start) % BATCH };
     for from in (share.start..whole).step_by(BATCH as usize) {
         let mut values = from..from + BATCH;

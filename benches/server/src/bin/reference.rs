@@ -1,5 +1,6 @@
-//! The reference: what a team writes in an afternoon. A stream of lines over HTTP, with axum, one
-//! preallocated file and one `fdatasync` a batch. `reference ADDRESS FILE`
+//! The reference server, a simple implementation that a team could write in an afternoon. It stores a stream
+//! of lines received over HTTP, using axum, one preallocated file and one `fdatasync` per batch. Usage:
+//! `reference ADDRESS FILE`
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -23,7 +24,7 @@ struct Log {
     live: broadcast::Sender<Bytes>,
 }
 
-/// Takes a line, or many. Answers with the number of events so far, once they are on the disk.
+/// Accepts one or more lines. Once they are on disk, responds with the total number of events.
 async fn publish(State(log): State<Arc<Log>>, lines: Bytes) -> String {
     let (done, committed) = oneshot::channel();
     log.writer.send((lines, done)).expect("the writer runs");

@@ -69,7 +69,8 @@ fn is_met(ratio: Ratio, wanted: f64) -> bool {
     ratio.best >= wanted && ratio.median >= wanted / 2.0
 }
 
-/// The targets that are met only because disruptor-rs yields here; its users may choose to spin.
+/// The targets that are met against a yielding disruptor-rs but missed against a spinning one, which its
+/// users may choose.
 fn missed_by_spinning(section: &Section) -> String {
     let missed = THROUGHPUT.iter().filter_map(|aim| {
         let own = readings(section, aim.shape, 0, OWN);

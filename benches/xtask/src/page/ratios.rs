@@ -14,7 +14,7 @@ pub(super) fn readings(section: &Section, group: &str, value: u64, contender: &s
     found.map(|series| series.rounds.clone()).unwrap_or_default()
 }
 
-/// The readings of a peer. For disruptor-rs, those of the better of its two waits in each round.
+/// A peer's readings. For disruptor-rs, each round uses the faster of its two wait strategies.
 pub(super) fn of_peer(section: &Section, group: &str, value: u64, peer: &str) -> Vec<Reading> {
     let named = readings(section, group, value, peer);
     if peer == DISRUPTOR_RS {
@@ -24,8 +24,8 @@ pub(super) fn of_peer(section: &Section, group: &str, value: u64, peer: &str) ->
     }
 }
 
-/// This project's readings to compare with a peer's. A peer with a queue for each producer is compared with a
-/// ring for each producer.
+/// This project's readings to compare with a peer's. If the peer uses one queue per producer, these are the
+/// readings with one ring per producer.
 pub(super) fn own_beside(section: &Section, group: &str, value: u64, peer: &str) -> Vec<Reading> {
     let apart = if peer == RTRB { readings(section, group, value, OWN_APART) } else { Vec::new() };
     if apart.is_empty() { readings(section, group, value, OWN) } else { apart }

@@ -9,7 +9,7 @@ const BUSY: f64 = 0.05;
 
 type Fact = fn(&Machine) -> String;
 
-/// Facts that are often the same for all runs. They are then given once, above the table.
+/// Facts that are often the same for all runs. If they are the same, they are listed once, above the table.
 const SETUP: [(&str, Fact); 3] = [
     (
         "cores",
@@ -47,7 +47,7 @@ impl<'a> Runs<'a> {
         letter(place.expect("all conditions of the figures are listed"))
     }
 
-    /// The same for figures that are times or rates, with a mark if other work disturbed them.
+    /// The reference to the run for timings and rates. It includes a mark if other load disturbed the run.
     pub(super) fn timed(&self, conditions: &Conditions) -> String {
         let letter = self.letter(conditions);
         if disturbance(conditions).is_some() { letter + " (busy)" } else { letter }
@@ -152,7 +152,7 @@ fn notes_on(conditions: &Conditions) -> Vec<String> {
     flags.into_iter().chain(absent).chain(disturbance(conditions)).collect()
 }
 
-/// The numbers of notes in the list below the table. A note that is not there yet is added.
+/// Returns the numbers of these notes in the list below the table, adding any note that isn't listed yet.
 fn numbered(of_run: Vec<String>, notes: &mut Vec<String>) -> String {
     let numbers = of_run.into_iter().map(|note| {
         let place = notes.iter().position(|known| *known == note).unwrap_or_else(|| {

@@ -1,4 +1,5 @@
-//! The page for fixed figures is compared with `snapshot.md`, which `UPDATE=1 cargo test` writes again.
+//! Renders the page from fixed results and compares it with `snapshot.md`. `UPDATE=1 cargo test` regenerates
+//! the snapshot.
 
 use super::*;
 use crate::figures::{
@@ -208,7 +209,8 @@ fn charts_are_complete_and_within_their_borders() {
 fn aims_need_the_best_round_and_the_median() {
     let table = aims::table(&figures());
     let line = |shape: &str| table.lines().find(|line| line.contains(shape)).expect("it is there").to_owned();
-    // 650 against 270 of the yielding disruptor-rs, 750 of the limit, and no LMAX.
+    // This project has 650, the yielding disruptor-rs has 270, and the hand-written limit has 750. LMAX has
+    // no result.
     assert!(line("`unicast`").contains("2.41, median 3 (≥ 1.2) ✓"), "{table}");
     assert!(line("`unicast`").contains("0.87, median 0.87 (≥ 0.9) **missed**"), "{table}");
     assert!(line("`unicast`").contains("no figure (≥ 2.5)"), "{table}");

@@ -19,9 +19,9 @@ const COLUMNS: [(&str, &[&str]); 6] = [
     ("time", &["time", "timestamp"]),
 ];
 
-/// Reads orders from a file: in any Unicode encoding, with commas, semicolons or tabs, in any order of the
-/// columns. A file without sides has trades that have happened elsewhere. The time is optional: milliseconds
-/// since 1970.
+/// Reads orders from a CSV file. The file may use any Unicode encoding, any column order, and commas,
+/// semicolons or tabs as separators. If there is no side column, the rows are trades from another venue. The
+/// time column is optional, in milliseconds since 1970.
 ///
 /// # Errors
 /// Returns the first error, with its line.

@@ -22,7 +22,7 @@ const HEARTBEAT: Duration = Duration::from_secs(30);
 /// How many heartbeats a silent client gets before the session ends.
 const MAX_MISSED_HEARTBEATS: u32 = 3;
 
-/// A message: its fields by tag. None of the fields that the exchange reads comes twice.
+/// A FIX message, as a map from tag to value. No tag that the exchange reads is ever repeated.
 type Fields = BTreeMap<u32, String>;
 
 /// Accepts connections until the process exits.
@@ -30,7 +30,7 @@ pub fn serve(listener: &TcpListener, gate: &Gate, stream: &Stream, state: &Arc<M
     for connection in listener.incoming().flatten() {
         let (gate, stream, state) = (gate.clone(), stream.clone(), Arc::clone(state));
         thread::spawn(move || {
-            // A client that disconnects without a logout isn't the exchange's error.
+            // Ignore the error, because a client may disconnect without logging out.
             let _ = Session::new(connection).and_then(|session| session.run(gate, &stream, &state));
         });
     }
@@ -150,7 +150,7 @@ impl Session {
         self.send("8", &[(37, id), (150, "I"), (39, word), (14, &filled), (151, &left)])
     }
 
-    /// Sends an execution report: the order is new, or refused for this reason.
+    /// Sends an execution report that either accepts the order as new or rejects it with this reason.
     fn report(&mut self, own_id: &str, id: u64, refused: Option<&str>) -> Result<(), BoxError> {
         let id = id.to_string();
         let state = if refused.is_some() { "8" } else { "0" };

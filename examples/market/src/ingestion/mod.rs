@@ -35,7 +35,8 @@ impl Gate {
         Ok((id, self.repeat(Order { id, ..order })?))
     }
 
-    /// Spreads a large order over time, and returns the number that its parts have.
+    /// Splits a large order into parts that are sent over time. Returns the order number that all parts
+    /// share.
     ///
     /// # Errors
     /// As [`submit`](Self::submit).
@@ -56,7 +57,7 @@ impl Gate {
         }
     }
 
-    /// Publishes an order that has a number. If it was published before, nothing happens.
+    /// Publishes an order that already has a number. A duplicate is ignored.
     ///
     /// # Errors
     /// As [`submit`](Self::submit).
@@ -66,7 +67,7 @@ impl Gate {
     }
 }
 
-/// Reads a price such as `101.25` as hundredths. A comma may stand for the point.
+/// Parses a price such as `101.25` into hundredths. A decimal comma is also accepted.
 ///
 /// # Errors
 /// Returns what is wrong with the text.

@@ -17,7 +17,7 @@ pub fn serve(listener: &TcpListener, gate: &Gate) {
     for connection in listener.incoming().flatten() {
         let gate = gate.clone();
         thread::spawn(move || {
-            // A client that disconnects without a close frame isn't the exchange's error.
+            // Ignore the error, because a client may disconnect without sending a close frame.
             let _ = talk(connection, gate);
         });
     }
@@ -30,7 +30,7 @@ enum Request {
     Order(Order),
 }
 
-/// Responds to each order with its number once it is on disk, or with an error.
+/// Responds to each order with its order number once the order is on disk, or with an error.
 fn talk(connection: TcpStream, mut gate: Gate) -> Result<(), BoxError> {
     connection.set_nodelay(true)?;
     let mut socket = tungstenite::accept(connection).map_err(|error| error.to_string())?;

@@ -1,9 +1,9 @@
-//! `advice [ROUNDS [EVENTS]]` measures what each piece of advice in `docs/operating/tuning.md` gains on this
-//! machine.
+//! `advice [ROUNDS [EVENTS]]` measures the benefit of each recommendation in `docs/operating/tuning.md` on
+//! this machine.
 //!
-//! It runs the pipelines with and without the advice in turn, and checks every result. Each line has two
-//! ratios: the best time without the advice to the best time with it, and the median of the rounds' ratios.
-//! The advice helps if they are above 1.
+//! It alternates between pipelines with and without the advice, and checks every result. Each line shows the
+//! speedup twice: as the ratio of the best times, and as the median of the per-round ratios. The advice helps
+//! if both are above 1.
 
 #[path = "../../../../../examples/throughput/numbers.rs"]
 mod numbers;
@@ -41,8 +41,8 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the time without the advice divided by the time with it: for the best times of all rounds, and as
-/// the median of the rounds.
+/// Returns the speedup from the advice, both as the ratio of the best times and as the median of the
+/// per-round ratios.
 fn compared(
     rounds: i64,
     events: i64,

@@ -20,8 +20,8 @@ pub(super) const ALL: [Pair; 8] = [
 ];
 
 const BATCH: i64 = 10;
-/// The slots of LMAX's rings for several stages (`FEW`) and for one stage (`SLOTS`), and of a ring of 64 MiB
-/// (`MANY`).
+/// Ring sizes in slots. `FEW` is LMAX's size for several stages, `SLOTS` is LMAX's size for one stage, and
+/// `MANY` gives a 64 MiB ring.
 const FEW: usize = 1 << 13;
 const SLOTS: usize = 1 << 16;
 const MANY: usize = 1 << 20;

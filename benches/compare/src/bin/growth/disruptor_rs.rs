@@ -1,5 +1,5 @@
-//! disruptor-rs: the same pipelines, built at run time. They wait with a yielding wait from here, or with the
-//! crate's own spin hint.
+//! The same pipelines in disruptor-rs, built at run time. They use either a yielding wait strategy defined
+//! here, or the crate's own spin-hint strategy.
 
 use std::hint::spin_loop;
 use std::ops::Range;

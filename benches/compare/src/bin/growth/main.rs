@@ -1,9 +1,9 @@
-//! The cost of an event along one dimension: `growth DIMENSION VALUE EVENTS [CONTENDER]`.
+//! Measures how the cost per event changes with one parameter: `growth DIMENSION VALUE EVENTS [CONTENDER]`.
 //!
-//! Everything else is as in the shape `unicast`: numbers go through a ring to a stage that adds them up,
-//! waits yield, and the result is checked. The last line of the output is one number: millions of events a
-//! second. `cargo xtask bench` uses it to draw a chart for each dimension, and to measure many threads on few
-//! cores.
+//! All other parameters match the shape `unicast`: a stage sums numbers from a ring, waiting threads yield,
+//! and the result is checked. The last line of the output is the throughput in millions of events a second.
+//! `cargo xtask bench` uses this program to draw a chart for each dimension, and to measure many threads on
+//! few cores.
 
 mod disruptor_rs;
 #[path = "../../../../../examples/throughput/numbers.rs"]

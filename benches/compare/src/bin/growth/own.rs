@@ -143,7 +143,8 @@ fn joined(stages: u64, events: i64) -> Option<Outcome> {
     })
 }
 
-/// Runs with a wait that spins. If a ring is always full or empty, the wait decides the speed.
+/// Runs with a spinning wait strategy. If a ring is always full or always empty, the wait strategy determines
+/// the throughput.
 pub(super) fn run_spinning(dimension: &str, value: u64, events: i64) -> Option<Outcome> {
     if dimension == "ring" { ring(value, events, SpinHint) } else { None }
 }

@@ -1,5 +1,5 @@
-//! Bounded queues, one for each arrow of the graph. Several producers share a queue if it takes more than
-//! one, and otherwise have one each.
+//! Bounded queues, one per edge of the graph. Several producers share a queue if it supports multiple
+//! producers. Otherwise each producer has its own queue.
 
 mod crossbeam;
 mod rtrb;
@@ -16,14 +16,14 @@ pub(super) use rtrb::Rtrb;
 
 pub(super) const DIMENSIONS: [&str; 5] = ["ring", "chain", "fan-out", "diamond", "producers"];
 
-/// A bounded queue of numbers, whose ends wait in the way that suits it best.
+/// A bounded queue of numbers. Its sender and receiver use whichever way of waiting is fastest for the queue.
 pub(super) trait Queue: 'static {
     type Sender: Send;
     type Receiver: Send;
 
     fn bounded(slots: usize) -> (Self::Sender, Self::Receiver);
 
-    /// Creates `senders` senders, for a single queue if it takes several producers.
+    /// Creates `senders` senders. They share one queue if the queue supports multiple producers.
     fn fan_in(slots: usize, senders: usize) -> (Vec<Self::Sender>, Vec<Self::Receiver>);
 
     /// Sends a value as soon as there is room.

@@ -1,4 +1,4 @@
-//! `rtrb`, with one producer and one consumer. It has no waits, so both ends yield.
+//! `rtrb`, with one producer and one consumer. It has no blocking calls, so both ends yield while they wait.
 
 use std::thread;
 
