@@ -27,7 +27,7 @@ pub struct AgentStatus {
     /// How long it has been handling its current message, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
-    /// The median latency from publishing to this agent, in seconds.
+    /// The median latency from publishing a message until this agent handles it, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// The reason for its last failure.

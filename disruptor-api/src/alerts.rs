@@ -150,7 +150,7 @@ pub struct AlertOverrides {
     pub latency: Option<f64>,
 }
 
-/// Rejects values outside the range that the OpenAPI description allows: it only has signed integers.
+/// Rejects values that don't fit in an `i64`, because OpenAPI only has signed integers.
 fn int64<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let number = Option::<i64>::deserialize(deserializer)?.map(u64::try_from).transpose();
     number.map_err(|_| serde::de::Error::custom("the number can't be negative"))

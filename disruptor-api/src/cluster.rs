@@ -13,10 +13,10 @@ pub struct ClusterDetails {
     pub members: Vec<MemberDetails>,
     /// The replicated pipelines.
     pub pipelines: Vec<ReplicatedPipeline>,
-    /// Why the server currently can't reach part of the cluster.
+    /// The reasons why this server currently can't reach part of the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// Conditions that work, but are less safe than they should be.
+    /// Warnings about conditions in which the cluster works, but is less safe than it should be.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -40,7 +40,7 @@ pub struct MemberDetails {
     pub version: String,
     /// The names of the pipelines that it leads.
     pub leads: Vec<String>,
-    /// The number of pipelines of which it has a replica.
+    /// The number of pipelines that have a replica on this server.
     pub copies: usize,
     /// The total lag of its replicas, in events.
     pub lag: u64,
@@ -87,14 +87,15 @@ pub struct ReplicatedPipeline {
     pub lag: u64,
     /// All replicas, as last reported by gossip.
     pub copies: Vec<Replica>,
-    /// The voting servers. `quorum` acknowledges an event once a majority of them has it.
+    /// The voting servers. Under `quorum`, an event is acknowledged once a majority of the voters has stored
+    /// it.
     #[serde(default)]
     #[cfg_attr(feature = "utoipa", schema(required))]
     pub voters: Vec<String>,
     /// Why the pipeline isn't accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// A problem that doesn't stop the pipeline from accepting events.
+    /// A problem despite which the pipeline still accepts events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }

@@ -20,8 +20,8 @@ pub struct Definition {
     /// The pipeline's name: 1 to 100 ASCII letters, digits, `-` and `_`.
     #[cfg_attr(feature = "utoipa", schema(example = "orders", pattern = "^[A-Za-z0-9_-]{1,100}$"))]
     pub name: String,
-    /// The order of the stages, in the arrow language of `disruptor!`. With a single stage it can be left
-    /// out.
+    /// The order of the stages, in the arrow syntax of `disruptor!`. Optional if the pipeline has only one
+    /// stage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: Option<String>,
@@ -42,22 +42,22 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = 8192))]
     pub size: Option<usize>,
-    /// Whether several clients can publish at the same time.
+    /// Whether several clients can publish at the same time. The default is `multi`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
     /// Whether the pipeline is replicated in a cluster, and whether publishing waits for the replicas. The
-    /// flow of a replicated pipeline can name the stage `replicate`.
+    /// flow of a replicated pipeline can include the built-in stage `replicate`. The default is `local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
-    /// How the thread that writes the journal waits for events.
+    /// How the thread that writes the journal waits for events. The default is `blocking`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_strategy: Option<WaitStrategy>,
     /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
-    /// hasn't handled are also kept.
+    /// hasn't handled yet are also kept. The default is `all`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
     pub retention: Option<Retention>,
-    /// The maximum size of an event. The default is `1 MiB`.
+    /// The maximum size of an event, including its envelope. The default is 1 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
@@ -106,8 +106,8 @@ pub struct Example {
     /// For each stage, the data of the events that pass it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub passes: BTreeMap<String, Vec<Value>>,
-    /// For each stage, the events that it rejects or fails to handle, each given as a substring of the
-    /// reason.
+    /// For each stage, the expected rejections and failures. Each entry is a substring of the reason for one
+    /// event.
     #[serde(alias = "rejects", skip_serializing_if = "BTreeMap::is_empty")]
     pub refuses: BTreeMap<String, Vec<String>>,
 }
@@ -120,15 +120,17 @@ pub struct Example {
 pub struct Defaults {
     /// The number of slots in the ring, a power of two. The default is 8192.
     pub size: Option<usize>,
-    /// Whether several clients can publish at the same time.
+    /// Whether several clients can publish at the same time. The default is `multi`.
     pub producers: Option<Producers>,
-    /// Whether pipelines are replicated in a cluster, and whether publishing waits for the replicas.
+    /// Whether pipelines are replicated in a cluster, and whether publishing waits for the replicas. The
+    /// default is `local`.
     pub consistency: Option<Consistency>,
-    /// How the thread that writes the journal waits for events.
+    /// How the thread that writes the journal waits for events. The default is `blocking`.
     pub wait_strategy: Option<WaitStrategy>,
-    /// Which events are kept: `all`, a time or a size.
+    /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. The default is
+    /// `all`.
     pub retention: Option<Retention>,
-    /// The maximum size of an event. The default is 1 MiB.
+    /// The maximum size of an event, including its envelope. The default is 1 MiB.
     pub max_event: Option<ByteSize>,
 }
 
@@ -141,8 +143,8 @@ pub enum Producers {
     /// Any number of clients publish at the same time.
     #[default]
     Multi,
-    /// Only one request publishes at a time; concurrent requests are rejected. The events of a request
-    /// therefore get consecutive sequences, however many there are.
+    /// Only one request publishes at a time, and concurrent requests are rejected. So all events of a request
+    /// get consecutive sequences, however large the request is.
     Single,
 }
 
@@ -152,13 +154,14 @@ pub enum Producers {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Once it is on disk. There are no replicas.
+    /// An event is acknowledged once it is on disk. There are no replicas.
     #[default]
     Local,
-    /// Once it is on the leader's disk. Replicas follow asynchronously, so a failover can lose the latest
-    /// events.
+    /// An event is acknowledged once it is on the leader's disk. Replicas follow asynchronously, so a
+    /// failover can lose the latest events.
     Async,
-    /// Once it is on the leader's disk and a majority of the replicas has it. A failover loses nothing.
+    /// An event is acknowledged once it is on the leader's disk and a majority of the replicas has it. A
+    /// failover loses nothing.
     Quorum,
 }
 
@@ -190,7 +193,7 @@ pub enum WaitStrategy {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Validity {
-    /// Whether a pipeline can be created from it.
+    /// Whether a pipeline can be created from the definition.
     pub valid: bool,
     /// All errors, with their locations.
     pub problems: Vec<Problem>,

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 /// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: fall
 /// back to the HTTP status for an unknown one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// OpenAPI describes a code as a string, because generated clients reject values that an enum lacks.
+// OpenAPI describes a code as a string instead of an enum, because generated clients would reject codes that
+// are added later.
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Code {
@@ -50,7 +51,8 @@ pub enum Code {
     ProducerBusy,
     /// The `Idempotency-Key` was already used for different data. Nothing was stored.
     IdempotencyKeyReused,
-    /// The `Idempotency-Key` was already used, too long ago to compare the data. Nothing was stored.
+    /// The `Idempotency-Key` was used so long ago that the server can no longer compare the data. Nothing was
+    /// stored.
     IdempotencyKeyExpired,
     /// The request has a precondition, such as `If-Match`, that doesn't hold or isn't supported.
     PreconditionFailed,
@@ -161,7 +163,7 @@ pub struct Refusal {
     /// The number of events of this request that were stored before the error. Don't send them again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<u64>,
-    /// If the request names something that doesn't exist: the valid names, unless there are many.
+    /// The valid names, if the request used a name that doesn't exist. Omitted if there are too many to list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known: Vec<String>,
     /// All errors of a definition, with their locations.
@@ -193,7 +195,7 @@ pub struct Problem {
     pub help: Option<String>,
     /// The file, if the text came from one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    // Boxed, which keeps a `Result` with a problem under the 128 bytes that clippy accepts.
+    // Boxed, so that a `Result` that contains a problem stays under clippy's limit of 128 bytes.
     pub file: Option<Box<str>>,
     /// The line, counted from 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]

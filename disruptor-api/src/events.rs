@@ -38,11 +38,11 @@ pub struct Published {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It handled the event.
+    /// The stage handled the event.
     Handled,
-    /// It rejected the event, so downstream stages don't get it.
+    /// The stage rejected the event, so downstream stages don't get it.
     Rejected,
-    /// It failed, and the event is now a dead letter.
+    /// The stage failed, and the event is now a dead letter.
     Dead,
     /// An upstream stage withheld the event.
     Withheld,
@@ -65,7 +65,7 @@ pub struct Event<T = Value> {
     #[serde(with = "time")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
-    /// The entity that it is about, such as an account.
+    /// The entity that the event is about, such as an account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The `Idempotency-Key` with which it was published.
@@ -77,7 +77,7 @@ pub struct Event<T = Value> {
     /// The correlation id, such as the id of a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub correlation: Option<String>,
-    /// The event that caused it.
+    /// The event that caused this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub causation: Option<String>,
     /// The version of the data's format.

@@ -47,13 +47,13 @@ pub struct StageHistory {
     pub backlog: Vec<Option<f32>>,
     /// The median latency in seconds, from publishing until the stage had handled the event.
     pub latency_p50: Vec<Option<f32>>,
-    /// The p99 of that latency.
+    /// The p99 latency in seconds, from publishing until the stage had handled the event.
     pub latency_p99: Vec<Option<f32>>,
     /// The number of events dead-lettered.
     pub failed: Vec<Option<f32>>,
 }
 
-/// The history of all pipelines. The lists work as in the history of one pipeline.
+/// The history of all pipelines. Each list has one value per time step, as in the history of one pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]

@@ -50,21 +50,21 @@ pub enum Form {
     Text,
 }
 
-/// Overrides for what is otherwise detected from the CSV data.
+/// CSV settings that override automatic detection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct CsvOptions {
-    /// The separator, such as `;` or `tab`. By default it is detected from the header.
+    /// The separator, such as `;` or `tab`. The default is detected from the header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub separator: Option<String>,
-    /// The decimal mark. By default it is detected from the numbers.
+    /// The decimal mark. The default is detected from the numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<DecimalMark>,
-    /// The column types by name; `*` stands for all other columns. By default a type is inferred from the
-    /// column's first value.
+    /// The column types by name; `*` stands for all other columns. The default is inferred from each column's
+    /// first value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub types: BTreeMap<String, ColumnType>,
 }
@@ -107,14 +107,15 @@ pub struct TcpInput {
     /// The address and port to listen on. Any address but loopback must be listed in `allow.listen`.
     #[cfg_attr(feature = "utoipa", schema(example = "127.0.0.1:9400"))]
     pub bind: String,
-    /// Whether to acknowledge each event with a line: its sequence once it is on disk, or an error.
+    /// Whether to acknowledge each event with a line. The line has the event's sequence once the event is on
+    /// disk, or an error. The default is false.
     #[serde(alias = "acks", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub answers: bool,
-    /// The format of the events. The default is JSON.
+    /// The format of the events. The default is `json`.
     #[serde(alias = "format", default, skip_serializing_if = "is_default")]
     pub form: Form,
-    /// CSV options. Any of them implies the format `csv`.
+    /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
     /// The maximum number of concurrent connections. The default is 100.
@@ -143,14 +144,14 @@ pub struct FileInput {
     /// too.
     #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
-    /// The format of the events. The default depends on the extension: CSV for `.csv` and `.tsv`, otherwise
-    /// JSON.
+    /// The format of the events. The default is `csv` for `.csv` and `.tsv` files, and otherwise `json`.
     #[serde(alias = "format", default, skip_serializing_if = "Option::is_none")]
     pub form: Option<Form>,
-    /// CSV options. Any of them implies the format `csv`.
+    /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
-    /// Whether to skip an invalid line. Otherwise the input waits at that line until it is corrected.
+    /// Whether to skip invalid lines. If false, the input waits at an invalid line until it is corrected. The
+    /// default is false.
     #[serde(alias = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
@@ -171,13 +172,14 @@ impl FileInput {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct StdinInput {
-    /// The format of the events. The default is JSON.
+    /// The format of the events. The default is `json`.
     #[serde(alias = "format", skip_serializing_if = "is_default")]
     pub form: Form,
-    /// CSV options. Any of them implies the format `csv`.
+    /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
-    /// Whether to skip an invalid line. Otherwise the input stops at that line.
+    /// Whether to skip invalid lines. If false, the input stops at the first invalid line. The default is
+    /// false.
     #[serde(alias = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
@@ -203,7 +205,8 @@ pub struct InputStatus {
     /// The number of lines, rows and files that it has skipped or lost since the pipeline started.
     #[serde(default)]
     pub skipped: u64,
-    /// The files that it can't read now, each with the cause. It keeps reading the others.
+    /// The files that the input can't read now, with the cause for each file. The input keeps reading its
+    /// other files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
     /// The last error, with its location.

@@ -5,10 +5,11 @@
 //!
 //! - **In Rust**, structs and enums are `#[non_exhaustive]`. Construct a struct with its `new`, or with
 //!   [`build!`].
-//! - **In a response**, unknown fields are ignored, and an unknown name reads as the variant `Unknown`. A
-//!   field that is added needs `#[serde(default)]`, because older servers don't send it.
-//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored. Some
-//!   keys have a newer name than their field, such as `max_backoff`. Both are read; the field's is written.
+//! - **In a response**, unknown fields are ignored, and an unknown enum value is deserialized as the variant
+//!   `Unknown`. A new field needs `#[serde(default)]`, because older servers don't send it.
+//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored. Some keys, such
+//!   as `max_backoff`, were renamed while their Rust field kept the old name. Both names are accepted, but
+//!   only the old name is serialized.
 
 #![forbid(unsafe_code)]
 
@@ -57,7 +58,7 @@ macro_rules! build {
     (@value $field:ident) => { $field };
     (@value $field:ident $value:expr) => { $value };
     ($type:path { $($field:ident $(: $value:expr)?,)+ ..$base:expr }) => {
-        // As in a literal, the values may borrow from the base.
+        // As in a struct literal, the field values may borrow from `base`.
         match ($($crate::build!(@value $field $($value)?),)+) {
             values => {
                 let mut built: $type = $base;

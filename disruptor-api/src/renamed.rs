@@ -1,12 +1,12 @@
 //! Keys that have a new name.
 //!
-//! Each is a field or variant with its old name and `#[serde(alias = "NEW")]`. Both names are read, but only
-//! the old one is written, because released servers and clients know no other. Schemas and hints show the
-//! new one.
+//! A renamed field or variant keeps its old name in Rust, and has `#[serde(alias = "NEW")]`. Both names are
+//! accepted, but only the old name is serialized, because released servers and clients don't know the new
+//! name. Schemas and hints show the new name.
 
 use serde_json::{Map, Value};
 
-/// The type that has the key, the old name and the new name.
+/// For each renamed key: the type that contains it, its old name and its new name.
 pub const KEYS: &[(&str, &str, &str)] = &[
     ("AgentConfig", "longest_pause", "max_backoff"),
     ("AgentConfig", "shortest_pause", "min_backoff"),

@@ -30,7 +30,7 @@ impl Secret {
 /// Returns a value as JSON with its secrets in clear text, to store it or to send it to a server.
 ///
 /// # Errors
-/// As [`serde_json::to_value`].
+/// Fails in the same cases as [`serde_json::to_value`].
 pub fn with_secrets(value: &impl Serialize) -> serde_json::Result<Value> {
     /// Hides secrets again on drop, so that a panic can't leave them revealed.
     struct Restore(bool);

@@ -20,8 +20,8 @@ pub enum StageDefinition {
     /// Lets an event pass if this jq filter returns something other than `false` and `null`.
     #[cfg_attr(feature = "utoipa", schema(example = ".amount > 0"))]
     Filter(String),
-    /// Transforms events with this jq filter; downstream stages see the result. An event without a result is
-    /// dropped.
+    /// Transforms events with this jq filter; downstream stages see the result. If the filter returns no
+    /// result, the event is dropped.
     #[cfg_attr(feature = "utoipa", schema(example = "del(.card)"))]
     Map(String),
     /// Writes events to files, as one line of JSON each.
@@ -32,7 +32,7 @@ pub enum StageDefinition {
     Nats(NatsStage),
     /// Publishes events to another pipeline of the server.
     Route(RouteStage),
-    /// Pipes events through a program, which responds to each with a line.
+    /// Pipes events through a program, which responds to each event with one line.
     Exec(ExecStage),
     /// A custom stage that the embedding program has registered under this name.
     #[serde(alias = "custom")]
@@ -46,15 +46,15 @@ pub enum StageDefinition {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct FileStage {
-    /// The output directory, which `allow.directories` must permit. The default is inside the pipeline's data
-    /// directory.
+    /// The output directory, which `allow.directories` must permit. The default is `files/STAGE` in the
+    /// pipeline's directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "/srv/archive/orders"))]
     pub directory: Option<String>,
     /// The size at which a new file is started. The default is 64 MiB.
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "64 MiB"))]
     pub rotate: ByteSize,
-    /// The number of files to keep. By default all are kept.
+    /// The number of files to keep. The default is unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
 }
@@ -79,8 +79,8 @@ pub struct HttpStage {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "utoipa", schema(value_type = BTreeMap<String, String>))]
     pub headers: BTreeMap<String, Secret>,
-    /// The maximum number of events per request. With 1, the default, the body is the event's data. With
-    /// more, the body has one line of JSON per event.
+    /// The maximum number of events per request. With 1, the body is the event's data. With a larger value,
+    /// the body has one line of JSON per event. The default is 1.
     #[serde(default = "one")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,
@@ -121,8 +121,8 @@ pub struct NatsStage {
     /// The subject.
     #[cfg_attr(feature = "utoipa", schema(example = "orders.new"))]
     pub subject: String,
-    /// Whether to publish to a JetStream stream, which acknowledges each message and drops the duplicates
-    /// that are sent after a crash.
+    /// Whether to publish to a JetStream stream. The stream acknowledges each message, and drops the
+    /// duplicates that are sent after a crash. The default is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub jetstream: bool,
@@ -162,12 +162,12 @@ impl NatsStage {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct RouteStage {
-    /// The destination pipeline. With `cases`, it is the fallback for events that match no case; without a
-    /// fallback, those events aren't routed.
+    /// The destination pipeline. With `cases`, it receives the events that match no case. If it isn't set,
+    /// those events aren't routed.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "large-orders"))]
     pub to: Option<String>,
-    /// Only events for which this jq filter returns something other than `false` and `null` are published.
+    /// A jq filter. An event is routed only if the filter returns something other than `false` and `null`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = ".amount > 1000"))]
     pub when: Option<String>,
@@ -175,7 +175,7 @@ pub struct RouteStage {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = ".region"))]
     pub by: Option<String>,
-    /// The pipeline for each result of `by`.
+    /// The destination pipeline for each result of `by`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub cases: BTreeMap<String, String>,
 }
@@ -195,11 +195,13 @@ pub struct ExecStage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "scores"))]
     pub to: Option<String>,
-    /// Whether each line wraps the data in an envelope with the event's sequence, time and key.
+    /// Whether each line wraps the data in an envelope with the event's sequence, time and key. The default
+    /// is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub envelope: bool,
-    /// The maximum number of events sent to the program before it has responded. The default is 1.
+    /// The maximum number of events that the stage sends to the program before it waits for responses. The
+    /// default is 1.
     #[serde(default = "one")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 1))]
     pub batch: u32,

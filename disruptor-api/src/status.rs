@@ -30,7 +30,7 @@ pub struct Version {
 pub struct Health {
     /// Whether all pipelines accept events.
     pub healthy: bool,
-    /// The reason for each pipeline that doesn't, by name.
+    /// For each pipeline that doesn't accept events, its name and the reason.
     pub problems: BTreeMap<String, String>,
     /// The level of the worst alert. It doesn't affect the HTTP status: a failing stage is no reason to send
     /// events elsewhere.
@@ -57,12 +57,12 @@ pub struct Overview {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SourceKind {
-    /// The server. Clients can publish to it and read from it.
+    /// The server runs the pipeline. Clients can publish to the pipeline and read from it.
     #[default]
     Served,
-    /// An engine of the embedding program. Its stages are agents.
+    /// An engine of the embedding program runs the pipeline. The stages are agents.
     Agents,
-    /// The embedding program, which has declared it with `disruptor!`.
+    /// The embedding program runs the pipeline, and declared it with `disruptor!`.
     Monitor,
     /// A value that this version doesn't know. Servers never send it.
     #[serde(other)]
@@ -107,7 +107,7 @@ pub struct PipelineDetails {
 pub struct PipelineStatus {
     /// The pipeline's name.
     pub name: String,
-    /// What runs it. It is left out for a served pipeline.
+    /// What runs the pipeline. Absent for a served pipeline.
     #[serde(default, skip_serializing_if = "SourceKind::is_served")]
     pub source: SourceKind,
     /// Whether it accepts events, and whether its stages handle them.
@@ -119,7 +119,7 @@ pub struct PipelineStatus {
     /// The pipeline's inputs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputStatus>,
-    /// Why the pipeline isn't accepting events. Absent if it is.
+    /// Why the pipeline isn't accepting events. Absent while the pipeline accepts events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -151,14 +151,14 @@ pub struct StageStatus {
     pub name: String,
     /// The kind of the stage, such as `filter` or `http`.
     pub kind: String,
-    /// Its direct upstream stages. For a served pipeline, see its topology instead.
+    /// The stage's direct upstream stages. For a served pipeline, use the pipeline's topology instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
     /// The stage has handled every event below this sequence.
     pub position: u64,
     /// The number of committed events that it hasn't handled yet.
     pub lag: u64,
-    /// The number of events that it could handle now: all upstream stages have handled them.
+    /// The number of events that are ready for this stage, because all upstream stages have handled them.
     #[serde(default)]
     pub waiting: u64,
     /// The number of events that it has handled since the pipeline started.
@@ -173,7 +173,8 @@ pub struct StageStatus {
     /// The reason for its last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-    /// The latency of its most recent events in seconds, from publishing until it had handled them.
+    /// The latency of the stage's most recent events in seconds, from publishing until the stage had handled
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// How long it has been handling its current event, in seconds. A long time means that it is stuck.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Topology {
     /// The pipeline's name.
     pub name: String,
-    /// The order in the arrow language.
+    /// The order of the stages, in the arrow syntax of `disruptor!`.
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: String,
     /// The stages, upstream first.

@@ -22,9 +22,9 @@ pub struct CoreList(pub Vec<usize>);
 /// The cores for threads that aren't pinned individually: `"auto"`, or a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cores {
-    /// The engine chooses them.
+    /// The engine chooses the cores.
     Auto,
-    /// Each thread gets one of these.
+    /// Each thread gets one of these cores.
     List(CoreList),
 }
 
@@ -50,7 +50,8 @@ const TIMES: &[Unit] = &[
     (&["min", "m", "mins", "minute", "minutes"], 60_000_000_000),
     (&["s", "sec", "secs", "second", "seconds"], 1_000_000_000),
     (&["ms", "msec", "millisecond", "milliseconds"], 1_000_000),
-    // The first two names look alike: one has the micro sign, the other the Greek letter mu.
+    // The first two names look alike, but the first has the micro sign and the second has the Greek letter
+    // mu.
     (&["µs", "μs", "us", "usec", "microsecond", "microseconds"], 1_000),
     (&["ns", "nsec", "nanosecond", "nanoseconds"], 1),
 ];
@@ -72,7 +73,7 @@ const SIZES_HELP: &str = "the units are B, KiB, MiB, GiB and TiB, or kB, MB, GB 
                           as in \"64 MiB\"";
 const CORES_HELP: &str = "write cores as in \"0-3,8\"";
 
-/// The maximum number of cores in a list. Linux supports fewer.
+/// The maximum number of cores in a list. This is more than Linux supports.
 const MAX_CORES: usize = 1 << 16;
 
 /// Parses a sum of numbers with units, such as `1 h 30 min`, or returns an error message.
@@ -124,7 +125,7 @@ fn equal(known: &str, name: &str) -> bool {
     name.len() > 1 && known.eq_ignore_ascii_case(name)
 }
 
-/// Writes a value in the largest unit that leaves no fraction.
+/// Writes a value in the largest unit in which it is a whole number.
 fn write(f: &mut fmt::Formatter<'_>, value: u64, units: &[Unit]) -> fmt::Result {
     let fits = |unit: &&Unit| value != 0 && value.is_multiple_of(unit.1);
     let (names, size) = units.iter().find(fits).unwrap_or(&units[units.len() - 1]);

@@ -22,11 +22,11 @@ struct ConfigFile {
     /// The settings of the server.
     #[schemars(with = "Settings")]
     server: ServerTable,
-    /// What stages may use.
+    /// What stages and inputs may use.
     allow: Allowed,
-    /// What all pipelines of the file have in common.
+    /// Defaults for all pipelines in the file.
     defaults: Defaults,
-    /// The pipelines. The server creates those that don't exist.
+    /// The pipelines. The server creates any that don't exist yet.
     pipelines: Vec<Definition>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Config {
     pub(crate) pipelines: Vec<Definition>,
 }
 
-/// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` has it, too.
+/// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` is a copy of it.
 #[must_use]
 pub fn config_schema() -> String {
     let mut schema = schemars::schema_for!(ConfigFile);

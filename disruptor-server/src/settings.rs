@@ -20,11 +20,12 @@ pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// The address and port to listen on.
+    /// The address and port to listen on. The default is `127.0.0.1:8080`.
     pub bind: Option<String>,
     /// The number of threads that serve requests. The default is one per two CPUs, up to 8.
     pub threads: Option<usize>,
-    /// The tokens that clients may send. Without any, everybody who reaches the server may do everything.
+    /// The tokens that clients may send. If there are no tokens, anyone who can reach the server has full
+    /// access.
     pub tokens: Vec<Token>,
     /// The certificate and key for HTTPS. Without them, the server speaks HTTP.
     pub tls: Option<Tls>,
@@ -37,7 +38,7 @@ pub struct Settings {
     pub cluster: Option<ClusterSettings>,
 }
 
-/// The [`Settings`] as a file has them, where the table `cluster` also has the [`ClusterOptions`].
+/// The [`Settings`] as they appear in a file, where the table `cluster` also contains the [`ClusterOptions`].
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ServerTable {
@@ -62,7 +63,7 @@ impl ServerTable {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// The certificate, followed by those that signed it.
+    /// The server's certificate, followed by the rest of its chain.
     pub certificate: PathBuf,
     /// The private key.
     pub key: PathBuf,
@@ -80,7 +81,7 @@ pub struct Limits {
     /// The maximum number of requests per second from one IP address.
     #[serde(alias = "requests_per_second")]
     pub requests: u32,
-    /// The timeout for reading the head of a request, and between two chunks of its body.
+    /// The timeout for reading a request's headers, and the maximum delay between two chunks of its body.
     #[serde(alias = "read_timeout")]
     pub pause: TimeSpan,
 }

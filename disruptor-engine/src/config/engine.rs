@@ -33,18 +33,19 @@ const ABSENT: &[(&str, &str)] = &[
 #[serde(deny_unknown_fields, default)]
 pub struct EngineConfig {
     /// The number of slots in the ring, a power of two. Publishers block once that many messages are waiting
-    /// for the slowest agent or for the disk.
+    /// for the slowest agent or for the disk. The default is 8192.
     #[schemars(range(min = 1))]
     pub ring: Option<usize>,
-    /// How agents and publishers wait.
+    /// How agents and publishers wait. The default is `phased_backoff`, or `blocking` for a durable engine.
     pub wait_strategy: Option<WaitStrategy>,
     /// The cores for agents that don't set `cores` themselves: `auto`, or a list from which each agent gets
-    /// one.
+    /// one core. The default is no pinning.
     pub cores: Option<Cores>,
-    /// The real-time priority for agents that don't set one themselves.
+    /// The real-time priority for agents that don't set `priority` themselves, from 1 to 99. The default is
+    /// none.
     #[schemars(range(min = 1, max = 99))]
     pub priority: Option<u8>,
-    /// Whether to request huge pages for the ring of an in-memory engine.
+    /// Whether to request huge pages for the ring of an in-memory engine. The default is false.
     pub huge_pages: Option<bool>,
     /// The stream of a durable engine.
     pub stream: StreamConfig,
@@ -62,38 +63,39 @@ pub struct EngineConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct StreamConfig {
-    /// The maximum size of a message, including its envelope.
+    /// The maximum size of a message, including its envelope. The default is 1 MiB.
     pub max_event: Option<ByteSize>,
-    /// The size of the in-memory cache of recent messages, from which agents read.
+    /// The size of the in-memory cache of recent messages, from which agents read. The default is 16 MiB.
     pub window: Option<ByteSize>,
-    /// The number of recent message ids that are remembered for deduplication.
+    /// The number of recent message ids that are remembered for deduplication. The default is 100000.
     pub id_window: Option<u32>,
-    /// The maximum size of a segment file: a multiple of 4 KiB, up to 1 GiB.
+    /// The maximum size of a segment file: a multiple of 4 KiB, up to 1 GiB. The default is 256 MiB.
     pub segment_size: Option<ByteSize>,
-    /// Which messages are kept. Messages that an agent still needs are kept, too.
+    /// Which messages are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Messages that an
+    /// agent still needs are kept, too. The default is `all`.
     pub retention: Option<Keep>,
-    /// The maximum amount of data kept for slow agents. By default there is no limit.
+    /// The maximum amount of data kept for slow agents. The default is unlimited.
     pub keep_at_most: Option<ByteSize>,
     /// How often the agents' positions are stored. After a crash, messages since the last stored position are
-    /// redelivered.
+    /// redelivered. The default is 1 s.
     pub position_interval: Option<TimeSpan>,
 }
 
-/// The thresholds at which an agent is reported. `restarts` and `errors` are counted over the last minute;
-/// the others apply to current values.
+/// The thresholds at which an agent is reported to the program's alert hook. `restarts` and `errors` are
+/// counted over the last minute; the other thresholds apply to current values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AlertConfig {
-    /// The time spent on a single message.
+    /// The time spent on a single message. The default is 10 s.
     pub busy_for: Option<TimeSpan>,
-    /// The lag, in messages.
+    /// The lag, in messages. If it isn't set, the alert depends on how long the agent needs to catch up.
     pub lag: Option<u64>,
-    /// The p99 latency from publishing to the agent. By default there is no limit.
+    /// The p99 latency from publishing a message until the agent handles it. The default is unlimited.
     pub latency: Option<TimeSpan>,
-    /// The number of restarts within a minute.
+    /// The number of restarts within a minute. The default is 3.
     #[schemars(range(min = 1))]
     pub restarts: Option<usize>,
-    /// The number of errors within a minute.
+    /// The number of errors within a minute. The default is 60.
     #[schemars(range(min = 1))]
     pub errors: Option<usize>,
 }
@@ -102,30 +104,34 @@ pub struct AlertConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct AgentConfig {
-    /// The core of the agent, or one for each of its workers.
+    /// The agent's core, or one core for each of its workers. The default is taken from the top-level
+    /// `cores`.
     pub cores: Option<CoreList>,
-    /// The real-time priority of its threads.
+    /// The real-time priority of the agent's threads. The default is the top-level `priority`.
     #[schemars(range(min = 1, max = 99))]
     pub priority: Option<u8>,
-    /// The number of attempts before a message becomes a dead letter.
+    /// The number of attempts before a message becomes a dead letter. The default is 5.
     #[schemars(range(min = 1))]
     pub attempts: Option<u32>,
-    /// The initial delay before a failed agent is restarted. It doubles with each consecutive failure.
+    /// The initial delay before a failed agent is restarted. It doubles with each consecutive failure. The
+    /// default is 10 ms.
     #[serde(alias = "min_backoff")]
     pub shortest_pause: Option<TimeSpan>,
-    /// The maximum delay before a failed agent is restarted.
+    /// The maximum delay before a failed agent is restarted. The default is 5 s.
     #[serde(alias = "max_backoff")]
     pub longest_pause: Option<TimeSpan>,
-    /// The number of messages between snapshots of the agent's state.
+    /// The number of messages between snapshots of the agent's state. The default is 10000.
     #[schemars(range(min = 1))]
     pub messages_per_snapshot: Option<u64>,
-    /// The number of published messages that the agent can buffer while the ring is full.
+    /// The number of published messages that the agent can buffer while the ring is full. The default is
+    /// 1024.
     pub outbox: Option<usize>,
-    /// What happens when the agent publishes to a full outbox.
+    /// What happens when the agent publishes to a full outbox. The default is `fail`.
     pub when_full: Option<WhenFull>,
 }
 
-/// The document from which a configuration was read. It locates errors that are found later.
+/// The document from which a configuration was read. It is kept so that errors found later can be reported
+/// with their line.
 #[derive(Clone, Debug, Default)]
 struct Source(Option<Arc<Document>>);
 
@@ -151,7 +157,7 @@ impl EngineConfig {
     /// from the content.
     ///
     /// # Errors
-    /// As [`open`](Self::open).
+    /// Fails in the same cases as [`open`](Self::open).
     pub fn parse(name: &str, text: &[u8]) -> Result<Self, ConfigError> {
         Self::read(Document::parse(name, text)?)
     }
@@ -172,7 +178,7 @@ impl EngineConfig {
         serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
     }
 
-    /// Returns the problems with their locations as an error, unless there are none.
+    /// Returns an error that lists the problems with their locations, or `Ok` if there are no problems.
     fn located(&self, problems: Vec<Problem>) -> Result<(), ConfigError> {
         match (&self.source.0, problems) {
             (_, problems) if problems.is_empty() => Ok(()),

@@ -9,30 +9,31 @@ use disruptor_cluster::{Access, hide_login, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Declares the keys of `server.cluster` once for three types. Programs build a [`ClusterSettings`] with a
-/// struct literal, so it can't gain fields; and serde's `flatten` would lose the locations of errors.
+/// Declares the keys of `server.cluster` once, and generates three types from them. [`ClusterSettings`] can't
+/// gain fields, because programs build it with a struct literal. Combining types with serde's `flatten` would
+/// lose the locations of errors.
 macro_rules! keys {
     (
         settings { $($(#[$setting_meta:meta])* $setting:ident: $setting_type:ty,)* }
         options { $($(#[$option_meta:meta])* $option:ident: $option_type:ty,)* }
     ) => {
-        /// The settings of a server that belongs to a cluster. With `disruptor serve --cluster` alone, all
-        /// have their defaults. [`ClusterOptions`] has more.
+        /// The settings of a server that belongs to a cluster. `disruptor serve --cluster` without further
+        /// options uses the defaults. Further settings are in [`ClusterOptions`].
         #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields, default)]
         pub struct ClusterSettings {
             $($(#[$setting_meta])* pub $setting: $setting_type,)*
         }
 
-        /// The settings of a server in a cluster beside its [`ClusterSettings`].
+        /// The cluster settings of a server that aren't in [`ClusterSettings`].
         #[derive(Clone, Debug, Default, Serialize)]
         #[non_exhaustive]
         pub struct ClusterOptions {
             $($(#[$option_meta])* pub $option: $option_type,)*
         }
 
-        /// The settings of a server that belongs to a cluster. With `disruptor serve --cluster` alone, all
-        /// have their defaults.
+        /// The settings of a server that belongs to a cluster. `disruptor serve --cluster` without further
+        /// options uses the defaults.
         #[derive(Default, Serialize, Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields, default)]
         #[schemars(rename = "ClusterSettings")]
@@ -68,21 +69,22 @@ keys! {
         /// The address and port for gossip. The default is `127.0.0.1:7946`.
         #[schemars(with = "Option<String>")]
         bind: Option<SocketAddr>,
-        /// The address at which other servers reach this one for gossip, if that isn't `bind`.
+        /// The address at which other servers reach this server for gossip. The default is the value of
+        /// `bind`.
         #[schemars(with = "Option<String>")]
         advertise: Option<SocketAddr>,
         /// The gossip addresses (`host:port`) of other servers in the cluster. One running server is enough.
         seeds: Vec<String>,
-        /// The secrets that encrypt gossip, at least 16 bytes each. The first is used to encrypt and all are
-        /// tried to decrypt, so that a secret can be rotated without downtime. Required for gossip beyond
-        /// this machine.
+        /// The secrets that encrypt gossip, at least 16 bytes each. The server encrypts with the first secret
+        /// and decrypts with any of them, so a secret can be rotated without downtime. Required for gossip
+        /// with other machines.
         secrets: Vec<Secret>,
         /// How often this server probes another server for liveness. The default is 1 s.
         probe_interval: Option<TimeSpan>,
         /// How often this server gossips updates to others. The default is 200 ms.
         gossip_interval: Option<TimeSpan>,
-        /// How long a server that missed a probe has to refute the suspicion before it is declared down. The
-        /// default is 5 s.
+        /// How long a server that missed a probe has to prove that it is alive, before it is declared down.
+        /// The default is 5 s.
         #[serde(alias = "suspicion_timeout")]
         suspicion: Option<TimeSpan>,
         /// The URLs of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. A URL can include
@@ -93,8 +95,8 @@ keys! {
         url: Option<String>,
         /// How long a pipeline's leader may be silent before another server takes over. The default is 1.5 s.
         lease: Option<TimeSpan>,
-        /// The number of NATS servers that keep each stream. The default is 3 in a cluster, and otherwise
-        /// 1.
+        /// The number of NATS servers that store each stream. The default is 3 if NATS is clustered, and
+        /// otherwise 1.
         replicas: Option<usize>,
         /// How much of each stream JetStream retains. The default is 1 GiB.
         keep: Option<ByteSize>,
@@ -119,7 +121,7 @@ keys! {
         nats_ca_file: Option<PathBuf>,
         /// This server's certificate for NATS servers that verify their clients, in PEM format.
         nats_certificate_file: Option<PathBuf>,
-        /// The private key of that certificate, in PEM format.
+        /// The private key for `nats_certificate_file`, in PEM format.
         nats_key_file: Option<PathBuf>,
     }
 }
