@@ -1,4 +1,4 @@
-//! What all requests share.
+//! The state that all requests share.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -33,7 +33,7 @@ pub(crate) struct App {
     is_stopping: AtomicBool,
 }
 
-/// What the server has done since its start.
+/// Counters of the server's activity since startup.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Responses by the first digit of their status.
@@ -84,7 +84,7 @@ impl App {
         self.logs
     }
 
-    /// Uses new settings for the next requests, and a new certificate for the next connections.
+    /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
     pub(crate) fn reload(&self, settings: Settings, acceptor: Acceptor) {
         *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = acceptor;
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
@@ -107,7 +107,7 @@ impl App {
         self.stops.send_replace(true);
     }
 
-    /// Whether a client has the address of a server of the cluster.
+    /// Whether a client's IP address belongs to a server in the cluster.
     pub(crate) fn is_member(&self, client: &Client) -> bool {
         let is_listed = || {
             let Some(cluster) = &self.cluster else { return false };

@@ -53,8 +53,8 @@ fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::
 }
 
 impl Token {
-    /// Creates a random token, and returns it with its entry for the configuration. The token can't be
-    /// recovered from the entry, so give it to its holder now.
+    /// Creates a random token, and returns it together with its configuration entry. The token can't be
+    /// recovered from the entry, so give the token to its holder now.
     ///
     /// # Errors
     /// Returns an error if the OS provides no random numbers.

@@ -67,7 +67,8 @@ impl Builder {
         Self { config: Some(file.into()), ..self }
     }
 
-    /// Adds a pipeline to those of the configuration. The server creates it if it doesn't exist.
+    /// Adds a pipeline in addition to the pipelines in the configuration. The server creates the pipeline if
+    /// it doesn't exist.
     pub fn definition(mut self, definition: Definition) -> Self {
         self.pipelines.push(definition);
         self
@@ -78,14 +79,14 @@ impl Builder {
         self.definition(definition.into())
     }
 
-    /// Adds a token to those of the configuration.
+    /// Adds a token in addition to the tokens in the configuration.
     pub fn token(mut self, token: Token) -> Self {
         self.tokens.push(token);
         self
     }
 
-    /// Adds a kind of stage that pipelines can name in their flow. `make` runs on the stage's thread, at the
-    /// start and after a panic. See [`Stage`] for stages with state.
+    /// Registers a kind of stage that pipelines can use in their flow. `make` runs on the stage's thread, at
+    /// startup and again after a panic. See [`Stage`] for stateful stages.
     ///
     /// ```
     /// use disruptor_server::Server;
@@ -110,9 +111,9 @@ impl Builder {
         self
     }
 
-    /// Shows an engine of this program in the metrics, alerts and history, as a pipeline called `agents`
-    /// whose stages are its agents. Further engines are called `agents-2` and so on. Clients can also list
-    /// and restart the agents at `/api/v1/agents`.
+    /// Includes one of this program's engines in the metrics, alerts and history. The engine appears as a
+    /// pipeline called `agents`, with one stage per agent. Additional engines are called `agents-2` and so
+    /// on. Clients can also list and restart the agents at `/api/v1/agents`.
     ///
     /// You keep control of the engine. To [stop](Engine::stop) it, stop the server first, and take the engine
     /// out of the `Arc`.
@@ -127,11 +128,12 @@ impl Builder {
         self
     }
 
-    /// Shows a running `disruptor!` pipeline in the metrics, alerts and history, under this name. Get its
-    /// monitor from [`Running::monitor`](disruptor_runtime::Running::monitor). It costs the stages nothing.
+    /// Includes a running `disruptor!` pipeline in the metrics, alerts and history, under this name. Get the
+    /// pipeline's monitor from [`Running::monitor`](disruptor_runtime::Running::monitor). Monitoring adds no
+    /// overhead to the stages.
     ///
-    /// The naming rules for served pipelines apply. While a served pipeline has the same name, the monitored
-    /// one is shown as `NAME.embedded`.
+    /// The naming rules for served pipelines apply. If a served pipeline has the same name, the monitored
+    /// pipeline is shown as `NAME.embedded`.
     pub fn monitor(mut self, name: impl Into<String>, monitor: Monitor) -> Self {
         self.embedded.add_monitor(name.into(), monitor);
         self
@@ -153,10 +155,10 @@ impl Builder {
         Self { logs: true, ..self }
     }
 
-    /// Sends a span for each request, and for each event that a stage handles, to this OpenTelemetry
-    /// collector (OTLP over HTTP), such as `http://127.0.0.1:4318`. This also collects the spans of
-    /// [agents](disruptor_engine::Engine) in this process, so it can't be combined with another `tracing`
-    /// subscriber.
+    /// Sends spans to this OpenTelemetry collector (OTLP over HTTP), such as `http://127.0.0.1:4318`. There
+    /// is one span per request, and one for each event that a stage handles. The spans of
+    /// [agents](disruptor_engine::Engine) in this process are collected too, so this option can't be combined
+    /// with another `tracing` subscriber.
     pub fn traces(self, collector: impl Into<String>) -> Self {
         Self { traces: Some(collector.into()), ..self }
     }

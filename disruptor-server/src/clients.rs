@@ -8,15 +8,16 @@ use std::time::Instant;
 
 use crate::util::lock;
 
-/// The clients that have a connection, or whose requests of this second still count.
+/// The clients that have an open connection, or that have sent requests in the current second.
 #[derive(Debug, Default)]
 pub(crate) struct Clients(Mutex<HashMap<IpAddr, Arc<Client>>>);
 
 impl Clients {
-    /// Returns what the connections from this address share.
+    /// Returns the state that all connections from this address share.
     pub(crate) fn get(&self, address: IpAddr) -> Arc<Client> {
         let mut clients = lock(&self.0);
-        // Sweeping only when the map would grow takes constant time for each new address, on average.
+        // Removing stale entries only when the map would grow keeps the amortized cost per new address
+        // constant.
         if clients.len() == clients.capacity() && !clients.contains_key(&address) {
             let now = Instant::now();
             clients.retain(|_, client| Arc::strong_count(client) > 1 || client.has_called_at(now));
@@ -35,8 +36,8 @@ pub(crate) struct Client {
     /// The second to which `requests` belongs.
     second: AtomicU32,
     requests: AtomicU32,
-    /// Set once the address is found among the cluster's members. Searching their list on every request would
-    /// be too slow.
+    /// Set once the address is found among the cluster's members. Searching the member list on every request
+    /// would be too slow.
     pub(crate) is_member: OnceLock<bool>,
 }
 
@@ -60,7 +61,7 @@ impl Client {
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
-    /// Counts a request. Returns false if there were too many in this second.
+    /// Counts a request. Returns false if the client has exceeded its limit for the current second.
     pub(crate) fn may_call(&self, now: Instant, most: u32) -> bool {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.

@@ -1,4 +1,4 @@
-//! Publishes to a pipeline from inside the server, as stages of other pipelines and inputs do.
+//! Publishes to a pipeline from inside the server. Inputs and the stages of other pipelines use this.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ impl Turns {
         Self { is_taken: Some(Arc::default()) }
     }
 
-    /// Takes the right to publish until the result is dropped. Returns `None` if another has it.
+    /// Acquires the right to publish until the result is dropped. Returns `None` if another publisher holds
+    /// that right.
     pub(crate) fn take(&self) -> Option<Turn> {
         let Some(is_taken) = &self.is_taken else { return Some(Turn(None)) };
         // Acquire: pairs with the Release in `Turn::drop`, so that the events of the last publisher come
@@ -51,7 +52,8 @@ impl Drop for Turn {
     }
 }
 
-/// Publishes to a pipeline, in turn with its clients. It doesn't keep the pipeline open.
+/// Publishes to a pipeline, taking turns with the pipeline's clients. An inlet doesn't keep the pipeline
+/// open.
 #[derive(Clone, Debug)]
 pub(crate) struct Inlet {
     publisher: Publisher,
@@ -61,7 +63,7 @@ pub(crate) struct Inlet {
 /// Why events weren't published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InletError {
-    /// Another publisher has the turn.
+    /// Another publisher currently holds the right to publish.
     Busy,
     Refused(PublishError),
     Lost(CommitError),
@@ -106,8 +108,8 @@ impl Inlet {
         Self { publisher, turns }
     }
 
-    /// Publishes events with consecutive sequences, and waits until they are on the disk. Returns the last
-    /// sequence. Messages with a known id are left out.
+    /// Publishes events with consecutive sequences, and waits until they are on disk. Returns the last
+    /// sequence. Messages with a duplicate id are skipped.
     pub(crate) fn publish<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,

@@ -1,8 +1,9 @@
 //! Tracks which dead letters are settled, that is, resent or dismissed.
 //!
-//! The dead letters themselves are never changed. Each settled one has a line in the stream's notes, which
-//! are replicated to standbys: its scope, its event's sequence, and the sequence that the event got when it
-//! was resent, or `-`. The lines don't use the dead letter's number, which may differ between servers.
+//! The dead letters themselves are never changed. Instead, each settled dead letter has a line in the
+//! stream's notes, which are replicated to standbys. A line holds the scope, the event's sequence, and the
+//! event's new sequence if it was resent, or else `-`. The lines don't use the dead letter's number, because
+//! numbers may differ between servers.
 //!
 //! | scope | settles the event's letters |
 //! |---|---|
@@ -10,7 +11,8 @@
 //! | `STAGE` | of this stage; earlier versions wrote this |
 //! | `*` | of all stages: an event that is resent unchanged reaches them all |
 //!
-//! Earlier versions wrote the file `settled` beside the stream, with that number in place of stage and event.
+//! Earlier versions wrote a file called `settled` next to the stream. That file identifies a dead letter by
+//! its number instead of by stage and event.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -27,10 +29,10 @@ use crate::util::lock;
 /// The number of notes across which the lines are sharded by event. Each change rewrites a whole note.
 const NOTES: usize = 64;
 
-/// The scope of all letters of an event.
+/// The scope that covers all dead letters of an event.
 pub(crate) const ALL_STAGES: &str = "*";
 
-/// Returns the scope of this letter alone.
+/// Returns the scope that covers only this dead letter.
 pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
     let hash = Sha256::digest(letter.reason);
     format!("{}/{:08x}", letter.consumer, u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
@@ -39,13 +41,13 @@ pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
 /// File systems round modification times down by at most this much.
 const FILE_TIME_PRECISION: Duration = Duration::from_secs(2);
 
-/// The dead letters of a pipeline that nobody has dealt with.
+/// The unsettled dead letters of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OpenLetters {
     pub(crate) count: u64,
-    /// When a stage gave up on the oldest one.
+    /// When the oldest unsettled dead letter was created.
     pub(crate) since: SystemTime,
-    /// The stage and the reason of the newest one.
+    /// The stage and the reason of the newest unsettled dead letter.
     pub(crate) last: (String, String),
 }
 
@@ -86,10 +88,11 @@ pub(crate) struct Known {
 
 #[derive(Clone, Debug, Default)]
 struct Note {
-    /// What the stream had when it was last read.
+    /// The note's content in the stream when it was last read.
     stored: Vec<u8>,
     letters: ByEvent<Settlement>,
-    /// Whether it may have letters from the file of an earlier version that the stream lacks.
+    /// Whether this note may contain settlements from an earlier version's file that aren't saved in the
+    /// stream yet.
     has_unsaved: bool,
 }
 
@@ -128,16 +131,16 @@ impl Known {
         };
         let (mut text, changed) = (String::new(), file.metadata()?.modified()? + FILE_TIME_PRECISION);
         file.read_to_string(&mut text)?;
-        // A crash may have truncated a line. Its dead letter counts as open, and resending it publishes no
-        // duplicate.
+        // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
+        // doesn't publish a duplicate.
         let line = |line: &str| {
             let (number, settlement) = line.strip_suffix('\n')?.split_once(' ')?;
             Some((number.parse().ok()?, Settlement::parse(settlement)?))
         };
         let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(line).collect();
         let add = |letter: &DeadLetter<'_>| {
-            // A dead letter newer than the file belongs to a replica that has replaced the one that the file
-            // describes.
+            // If a dead letter is newer than the file, the replica was replaced after the file was written,
+            // and the file's numbers don't apply.
             if let Some(settlement) = by_number.get(&letter.number).filter(|_| letter.time <= changed) {
                 known.add(letter.consumer, letter.event.sequence, *settlement);
                 known.notes[note_index(letter.event.sequence)].has_unsaved = true;
@@ -155,7 +158,7 @@ impl Known {
         }
     }
 
-    /// Like `find`, but ignores what was done through the dead letters of other stages.
+    /// Like `find`, but ignores settlements made through other stages' dead letters for the same event.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
@@ -167,7 +170,7 @@ impl Known {
 
     fn add(&mut self, scope: &str, event: Sequence, settlement: Settlement) {
         let events = self.notes[note_index(event)].letters.entry(scope.to_owned()).or_default();
-        // A letter that was dismissed can still be sent, but not the other way round.
+        // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
         if !matches!(events.get(&event), Some(Settlement::Sent(_))) {
             events.insert(event, settlement);
         }
@@ -180,7 +183,7 @@ impl Known {
         }
     }
 
-    /// Adds the notes and letters that are new. On a standby, they come from the leader.
+    /// Reads any new notes and dead letters. On a standby, these are replicated from the leader.
     fn refresh(&mut self, stream: &Stream, letters: &DeadLetters) -> io::Result<()> {
         for index in 0..NOTES {
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
@@ -206,8 +209,8 @@ impl Known {
     }
 }
 
-/// Returns the dead letters of a stream, or `None` if no stage has ever given up on an event. Opening them
-/// takes memory and a thread.
+/// Returns the dead letters of a stream, or `None` if no stage has ever dead-lettered an event. Opening the
+/// dead letters costs memory and a thread.
 pub(crate) fn dead_letters(stream: &Stream) -> Result<Option<DeadLetters>, Error> {
     let exists = stream.directory().join("dead").is_dir();
     exists.then(|| stream.dead_letters()).transpose()
@@ -230,7 +233,7 @@ impl Settled {
         Ok(guard)
     }
 
-    /// Calls `read` with what is settled now.
+    /// Calls `read` with the current settlements.
     pub(crate) fn read<T>(&self, letters: &DeadLetters, read: impl FnOnce(&Known) -> T) -> io::Result<T> {
         Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
     }
@@ -245,11 +248,11 @@ impl Settled {
         let mut guard = self.current(letters)?;
         let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
         scopes.iter().for_each(|scope| known.add(scope, event, settlement));
-        // After an error, only what is stored counts.
+        // If saving fails, only the stored settlements remain valid.
         known.notes[index].save(&self.stream, index).inspect_err(|_| *guard = None)
     }
 
-    /// Copies what the file of an earlier version says into the notes, which only a leader can do.
+    /// Copies the settlements from an earlier version's file into the notes. Only a leader can write notes.
     pub(crate) fn share_file(&self) -> io::Result<()> {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
         let mut known = self.current(&letters)?;
@@ -259,7 +262,7 @@ impl Settled {
             .try_for_each(|(index, note)| note.save(&self.stream, index))
     }
 
-    /// Returns the letters that nobody has dealt with, or `None` if there are none or they can't be read.
+    /// Returns the unsettled dead letters, or `None` if there are none or they can't be read.
     pub(crate) fn open_letters(&self) -> Option<OpenLetters> {
         let letters = dead_letters(&self.stream).ok()??;
         let open = |known: &Known| {
@@ -281,7 +284,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a stream in which `notify` has given up on the events 1 to 4: the letters 0 to 3.
+    /// Returns a stream in which `notify` has dead-lettered events 1 to 4. The dead letters are numbered 0 to
+    /// 3.
     fn stream_with_letters(directory: &Path) -> (Stream, DeadLetters) {
         let stream = Stream::open(directory.join("stream")).expect("opened");
         let mut consumer = stream.named("notify", Start::First).expect("a consumer");

@@ -1,4 +1,4 @@
-//! Writes events as clients read them.
+//! Serializes events in the formats that clients read.
 
 use std::time::SystemTime;
 
@@ -13,7 +13,7 @@ pub(crate) enum Frame {
     Lines,
     /// Server-sent events, with the sequence as id.
     ServerSent,
-    /// Nothing, for messages of a WebSocket.
+    /// No framing, for WebSocket messages.
     Nothing,
 }
 
@@ -62,7 +62,8 @@ impl Writer {
         match self.frame {
             Frame::Lines => into.extend_from_slice(b"\n"),
             Frame::ServerSent => {
-                // Here a carriage return ends a line. In JSON it can only be white space.
+                // In server-sent events, a carriage return ends a line. In JSON, a carriage return can only
+                // be whitespace.
                 if memchr::memchr(b'\r', &into[begin..]).is_some() {
                     into[begin..].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b' ');
                 }
@@ -109,8 +110,8 @@ fn write_data(event: &Event<'_>, into: &mut BytesMut) {
     }
 }
 
-/// Writes unvalidated data: verbatim if it is single-line JSON, otherwise as a string. Bytes that aren't
-/// UTF-8 become an object with their base64.
+/// Writes unvalidated data. Single-line JSON is written verbatim, and other text is written as a string.
+/// Bytes that aren't UTF-8 are written as an object that holds them in base64.
 #[cold]
 fn write_other_data(data: &[u8], into: &mut BytesMut) {
     let Ok(text) = str::from_utf8(data) else {

@@ -17,14 +17,14 @@ const DEFAULT_KEEP_BYTES: u64 = 1 << 30;
 
 /// Pipelines that run in this process, without a server.
 ///
-/// The file is a configuration of the server, or the definition of one pipeline. If no pipeline in it has an
-/// input, the first one reads the standard input. Inputs end with their files.
+/// The file is either a server configuration or the definition of one pipeline. If none of its pipelines has
+/// an input, the first pipeline reads standard input. Inputs stop at the end of their files.
 #[derive(Debug)]
 pub struct Local {
     /// The first pipeline of the file comes first.
     pipelines: Vec<Pipeline>,
     is_interrupted: Arc<AtomicBool>,
-    /// The number of events at the last check, if all pipelines were idle then.
+    /// The number of events at the last check, if all pipelines were idle at that check.
     quiet_at: Option<u64>,
 }
 
@@ -63,7 +63,7 @@ impl Local {
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
     }
 
-    /// Returns the pipelines. The first one of the file comes first.
+    /// Returns the pipelines. The first element is the first pipeline in the file.
     #[must_use]
     pub fn pipelines(&self) -> &[Pipeline] {
         &self.pipelines
@@ -76,7 +76,7 @@ impl Local {
         self.is_interrupted.load(Ordering::Relaxed)
     }
 
-    /// Whether all inputs have ended, and everything has passed all stages. Call this repeatedly.
+    /// Whether all inputs have ended, and all events have passed through all stages. Call this repeatedly.
     pub fn has_ended(&mut self) -> bool {
         let (mut is_quiet, mut events) = (true, 0);
         for pipeline in &self.pipelines {

@@ -1,4 +1,4 @@
-//! The one set-up of TLS and HTTP for the connections that the server opens.
+//! The shared TLS and HTTP configuration for the server's outgoing connections.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn crypto() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Returns a TLS configuration that trusts Mozilla's CAs and these.
+/// Returns a TLS configuration that trusts Mozilla's CAs and the additional certificates.
 pub(crate) fn tls_config(additional: &[CertificateDer<'static>]) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
@@ -35,8 +35,9 @@ pub(crate) fn tls_config(additional: &[CertificateDer<'static>]) -> ClientConfig
     builder.expect("ring supports them").with_root_certificates(roots).with_no_client_auth()
 }
 
-/// Returns the configuration of an HTTP client that trusts Mozilla's CAs and these. It calls only the URL
-/// that it is given: a redirect or a proxy from the environment could lead anywhere.
+/// Returns the configuration of an HTTP client that trusts Mozilla's CAs and the additional certificates. The
+/// client ignores redirects and the environment's proxy settings, because either could send a request to any
+/// host.
 pub(crate) fn http_config(
     additional: &[CertificateDer<'static>],
     timeout: Duration,

@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use crate::outgoing::{read_certificates, tls_config};
 use crate::util::lock;
 
-/// A leader that takes longer to accept a connection is about to be replaced.
+/// If a leader takes longer than this to accept a connection, it is about to be replaced anyway.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Far below the default of `limits.read_timeout`, so that the leader doesn't close a connection just as it

@@ -1,8 +1,8 @@
 //! Frozen views of the types in `disruptor-api`, for programs that were written against a release.
 //!
-//! Those programs construct these structs and match these enums completely, so they can never gain a field or
-//! a variant. The server itself uses only the types of `disruptor-api`. A view lacks fields that were added
-//! later, and has a stand-in for later variants.
+//! Those programs construct these structs and match these enums exhaustively, so the types can never gain a
+//! field or a variant. The server itself uses only the types of `disruptor-api`. A view omits fields that
+//! were added later, and maps later variants to a stand-in.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,8 +13,9 @@ use disruptor_engine::config::Keep;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::openapi::{RefOr, Schema};
 
-/// Declares views, with conversions in both directions. `= function` converts a field, and `..value` has the
-/// fields or the variant that the view lacks. The traits after the name are those of the full type.
+/// Declares views, with conversions in both directions. `= function` converts a field. `..value` supplies the
+/// fields or the variant that the view lacks. The traits listed after the name are the traits of the full
+/// type.
 macro_rules! views {
     () => {};
     ($(#[$meta:meta])* struct $name:ident: $($traits:ident),+ {

@@ -26,14 +26,14 @@ use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, http, tls};
 
-/// The cap on the default number of request threads. The default is half the CPUs: journals and stages have
-/// threads too, and responses are delayed if they all compete.
+/// The cap on the default number of request threads. The default is half the CPUs, because journals and
+/// stages also have threads, and responses are delayed if all threads compete for the CPUs.
 const MAX_DEFAULT_THREADS: usize = 8;
 
-/// A running server. Dropping it stops it at once; events that were acknowledged are on the disk.
+/// A running server. Dropping it stops the server immediately. All acknowledged events are already on disk.
 ///
-/// It has a tokio runtime of its own, so it can be started, stopped and dropped anywhere, also inside another
-/// runtime.
+/// The server has its own tokio runtime, so it can be started, stopped and dropped anywhere, even inside
+/// another runtime.
 pub struct Server {
     address: SocketAddr,
     /// `None` once the server stops.
@@ -86,7 +86,8 @@ impl Builder {
     /// Runs the server until the process gets SIGINT or SIGTERM. SIGHUP reloads the configuration.
     ///
     /// # Errors
-    /// As [`start`](Self::start), and [`Error::Busy`] if the server hasn't stopped in time.
+    /// Fails for the same reasons as [`start`](Self::start), or with [`Error::Busy`] if the server doesn't
+    /// stop in time.
     pub fn run(self) -> Result<(), Error> {
         self.start()?.run()
     }
@@ -169,8 +170,8 @@ impl Server {
         Ok(self.running().app.observer.replace_monitor(name.into(), monitor)?)
     }
 
-    /// Reads the configuration again: new pipelines, tokens, origins, limits and the certificate. Connections
-    /// and events aren't affected.
+    /// Reloads the configuration, and applies new pipelines, tokens, origins, limits and the certificate.
+    /// Existing connections and events aren't affected.
     ///
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid.
@@ -272,7 +273,7 @@ impl Running {
         app.observer.save_history();
         let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
         let left = || deadline.saturating_duration_since(Instant::now());
-        // Another server takes over what this one leads.
+        // Other servers take over the pipelines that this server leads.
         let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
         stages.extend(app.pipelines.close(left()));
         drop(traces);
@@ -285,7 +286,7 @@ impl Running {
     }
 }
 
-/// Reads the configuration, and returns it with what stages can use.
+/// Reads the configuration, and returns it together with the stage kinds and their permissions.
 fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     builder.embedded.check()?;
     let mut kinds = builder.kinds.clone();
@@ -312,7 +313,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             cluster.want(definition);
             continue;
         }
-        // A bare name matches any existing definition.
+        // A definition that consists only of a name matches any existing definition.
         let is_bare = definition == Definition::new(&name);
         if is_bare && app.pipelines.get(&name).is_some() {
             continue;
@@ -325,14 +326,15 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
                     "pipeline `{name}` keeps its old definition: `disruptor pipeline apply` changes it"
                 ));
             }
-            // It exists and can't be opened, perhaps because the disk is full. The others still work.
+            // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
+            // still work.
             Err(_) if app.pipelines.failure(&name).is_some() => {}
             Err(refusal) => return Err(refusal.problems().into()),
         }
     }
     for (name, problems) in app.pipelines.failures() {
         if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
-            // It is being opened.
+            // The pipeline is still being opened.
             continue;
         }
         for problem in problems {

@@ -28,16 +28,17 @@ use crate::Error;
 use crate::outgoing::{http_config, read_certificates};
 use crate::util::log;
 
-/// The timeout for the collector's response. Spans that it doesn't accept are dropped, and nothing blocks on
-/// it.
+/// The timeout for the collector's response. Spans that the collector doesn't accept are dropped, and the
+/// server never blocks on the collector.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns an environment variable. For OpenTelemetry, an empty one isn't set.
+/// Returns an environment variable. OpenTelemetry treats an empty variable as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// Returns a setting of the exporter: the trace-specific variable, or else the one for all signals.
+/// Returns an exporter setting from the trace-specific variable. Falls back to the general variable for all
+/// signals.
 fn exporter_variable(name: &str) -> Option<String> {
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
@@ -62,8 +63,8 @@ impl Traces {
         if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
             log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
         }
-        // The trace-specific variable is a complete URL. Only a different, explicitly named collector
-        // overrides it.
+        // The trace-specific variable is a complete URL. It is overridden only if a different collector is
+        // set explicitly.
         let endpoint = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
             .filter(|url| url == collector || is("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
             .unwrap_or_else(|| format!("{}/v1/traces", collector.trim_end_matches('/')));
@@ -109,7 +110,7 @@ impl Drop for Traces {
     }
 }
 
-/// Begins the span of a request, within its client's trace if the headers name one (W3C Trace Context).
+/// Starts the span of a request. If the headers carry a W3C Trace Context, the span joins the client's trace.
 pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
     let span = tracing::info_span!(
         "request",
@@ -120,13 +121,13 @@ pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
         otel.status_code = Empty,
     );
     if !span.is_disabled() && request.headers().contains_key("traceparent") {
-        // An error means that nobody collects spans.
+        // An error only means that tracing is disabled.
         let _ = span.set_parent(TraceContextPropagator::new().extract(&HeaderExtractor(request.headers())));
     }
     span
 }
 
-/// Ends the span of a request with the last byte of its response.
+/// Ends a request's span when the last byte of the response is sent.
 pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     if span.is_disabled() {
         return response;
@@ -147,7 +148,7 @@ pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     })
 }
 
-/// The same HTTP client as that of webhooks, on the exporter's own thread.
+/// The HTTP client for the exporter, which runs on its own thread. Webhooks use the same kind of client.
 #[derive(Debug)]
 struct Client(ureq::Agent);
 

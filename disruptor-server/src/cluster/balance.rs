@@ -1,8 +1,8 @@
-//! Spreads the leaders evenly.
+//! Spreads the leadership of pipelines evenly across the servers.
 //!
 //! Gossip reports which server leads each pipeline, which leaders are willing to hand over, and which
-//! standbys could take over. Every server computes the same plan from this, and requests the pipelines that
-//! the plan assigns to it.
+//! standbys could take over. Every server computes the same plan from this information. Each server then
+//! requests the leadership of the pipelines that the plan assigns to it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,11 +18,11 @@ use crate::util::{lock, log};
 /// How long the servers and leaders must be stable before any leadership moves.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 
-/// The interval between plans. It lets gossip spread the result of the previous plan.
+/// The interval between plans. The interval gives gossip time to spread the result of the previous plan.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The timeout of a leadership request. It is too short for a retry, which could reach a leader that was just
-/// promoted.
+/// The timeout of a leadership request. It is deliberately too short for a retry, because a retry could reach
+/// a leader that was just promoted.
 const HANDOVER_REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of pipelines that a server takes over in one round.
@@ -34,7 +34,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_s
 /// What a server tracks about a pipeline to decide whether its leadership may move.
 #[derive(Default)]
 pub(super) struct Steadiness {
-    /// The epoch, and since when it has been healthy.
+    /// The current epoch, and the time since which the pipeline has been healthy in that epoch.
     since: Option<(u64, Instant)>,
     /// The leader's position at the last check. A busy pipeline always has some lag, so a standby counts as
     /// caught up once it has reached this position.
@@ -99,7 +99,7 @@ impl Balancer {
         self.next_round = now + ROUND_INTERVAL;
         let mut moves = plan(&seats(&members));
         moves.retain(|(_, to)| *to == cluster.node());
-        // Only half, because handovers of the last round may still be in progress.
+        // Make only half of the moves, because handovers from the last round may still be in progress.
         moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
         for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);
@@ -108,7 +108,7 @@ impl Balancer {
             else {
                 continue;
             };
-            // Gossip may be older than a promotion.
+            // The gossiped state may predate a promotion.
             if replication.status().epoch == seat.epoch {
                 steadiness.note_request(now);
                 replication.ask_to_lead(HANDOVER_REQUEST_TIMEOUT);
@@ -129,7 +129,7 @@ impl Cluster {
         for (name, Replica { replication, record, steadiness, .. }) in lock(&self.replicas).iter_mut() {
             let Some(replication) = replication else { continue };
             let status = replication.status();
-            // A promotion holds until another server leads.
+            // A promotion stays in effect until another server becomes the leader.
             if status.leader.as_deref().is_some_and(|leader| leader != self.node()) {
                 record.is_promoted &= steadiness.promotions > 0;
             }
@@ -144,7 +144,7 @@ impl Cluster {
                 Role::Standby => membership::Role::Standby,
             };
             let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
-            // A name that is too long for gossip can't have been declared.
+            // Ignore the error: a pipeline whose name is too long for gossip can't have been declared.
             let _ = self.membership.register(pipeline.movable(is_movable));
         }
     }
@@ -156,7 +156,7 @@ struct Seat<'a> {
     name: &'a str,
     leader: &'a str,
     epoch: u64,
-    /// The servers to which it can move.
+    /// The servers that could take over the pipeline.
     takers: Vec<&'a str>,
 }
 
@@ -187,7 +187,8 @@ fn seats(members: &Members) -> Vec<Seat<'_>> {
     seats
 }
 
-/// Returns the moves, each with its new leader, that balance the servers until no further move would help.
+/// Returns the leadership moves that balance the servers, each with the new leader. Moves are added until no
+/// further move improves the balance.
 fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
     let mut counts = BTreeMap::<&str, usize>::new();
     seats.iter().for_each(|seat| *counts.entry(seat.leader).or_default() += 1);
@@ -197,7 +198,7 @@ fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
         let options = left.iter().enumerate().flat_map(|(index, seat)| {
             seat.takers.iter().map(move |to| (count(seat.leader).saturating_sub(count(to)), index, *to))
         });
-        // With a difference of one, a move would only swap the counts.
+        // If two servers differ by only one pipeline, a move would just swap their counts.
         let Some((_, index, to)) = options.max().filter(|(difference, ..)| *difference > 1) else {
             return moves;
         };
@@ -212,7 +213,8 @@ fn plan<'a>(seats: &[Seat<'a>]) -> Vec<(Seat<'a>, &'a str)> {
 mod tests {
     use super::*;
 
-    /// Returns how many pipelines `a`, `b` and `c` lead after the plan, and the number of its moves.
+    /// Returns how many pipelines `a`, `b` and `c` lead after the plan is applied, and the number of moves in
+    /// the plan.
     fn spread(counts: [usize; 3], takers: &[&'static str]) -> ([usize; 3], usize) {
         let servers = ["a", "b", "c"];
         let seat = |leader| Seat { name: "", leader, epoch: 1, takers: takers.to_vec() };

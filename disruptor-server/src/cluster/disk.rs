@@ -1,4 +1,5 @@
-//! A server's on-disk copy of the pipeline list, from which it restores entries that NATS loses.
+//! A server's on-disk copy of the pipeline list. The server uses the copy to restore entries that NATS has
+//! lost.
 //!
 //! | in the data directory | content |
 //! |---|---|
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
 
-/// The file in a stream's directory that makes it a replica.
+/// The file that marks a stream's directory as a replica.
 const POSITION_FILE: &str = "replica.json";
 
 const TOMBSTONES: &str = "deleted.json";
@@ -27,11 +28,13 @@ const TOMBSTONES: &str = "deleted.json";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) listing: Listing,
-    /// When NATS wrote the last entry in which this server saw the id, in microseconds since 1970, or 0.
+    /// The NATS timestamp of the last list entry in which this server saw the pipeline's id, in microseconds
+    /// since 1970, or 0.
     #[serde(default)]
     pub(super) seen_micros: u64,
-    /// Whether the pipeline was local, and isn't declared yet. This server must become its leader before
-    /// other servers learn of it, or one of them would start an empty history.
+    /// Whether the pipeline was local, and isn't declared in the cluster yet. This server must become the
+    /// leader before other servers learn of the pipeline. Otherwise another server would start an empty
+    /// history.
     #[serde(default)]
     pub(super) is_converting: bool,
     /// Whether an operator has chosen this server to lead.
@@ -47,7 +50,7 @@ impl Record {
     /// Reads the records of all replicas in a data directory.
     pub(super) fn read_all(data: &Path) -> io::Result<BTreeMap<String, Self>> {
         let read = |entry: fs::DirEntry| {
-            // Directories that were moved aside, are being deleted, or are backups have a dot in their name.
+            // Skip names with a dot. Such directories were moved aside, are being deleted, or are backups.
             let name = entry.file_name().into_string().ok().filter(|name| !name.contains('.'))?;
             let record = Self::read(&entry.path())?;
             let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
@@ -59,7 +62,7 @@ impl Record {
     fn read(directory: &Path) -> Option<Self> {
         let stored = fs::read(directory.join(RECORD)).ok();
         let stored: Option<Self> = stored.and_then(|text| serde_json::from_slice(&text).ok());
-        // Earlier releases write no record, and don't update one.
+        // Earlier releases neither write nor update a record.
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
         match definition.zip(copy_id(&directory.join(STREAM))) {
             Some((definition, id)) if stored.as_ref().is_none_or(|stored| stored.listing.id != id) => {
@@ -77,14 +80,14 @@ impl Record {
     }
 }
 
-/// Whether a replica has never seen a leader. Every other replica may have events, because its position is
-/// stored only periodically.
+/// Whether a replica has never seen a leader. A replica that has seen a leader may have events, because its
+/// position is stored only periodically.
 fn was_never_led(directory: &Path) -> bool {
     let place = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     serde_json::from_slice::<serde_json::Value>(&place).is_ok_and(|place| place["leader"].is_null())
 }
 
-/// Removes the files that mark a directory as a replica. Its events stay.
+/// Removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     for path in [directory.join(STREAM).join(POSITION_FILE), directory.join(RECORD)] {
         match fs::remove_file(path) {
@@ -105,7 +108,7 @@ pub(super) fn is_local(directory: &Path) -> bool {
 pub(super) struct Tombstones {
     path: PathBuf,
     pub(super) all: BTreeSet<(String, u64)>,
-    /// How many of them are saved in the file.
+    /// The number of tombstones that are saved in the file.
     saved: usize,
 }
 
@@ -126,8 +129,8 @@ impl Tombstones {
         self.all.contains(&(name.to_owned(), id))
     }
 
-    /// Adds tombstones, and writes the file if it lacks any. A full disk must not prevent a deletion, so a
-    /// later call just tries again.
+    /// Adds tombstones, and writes the file if any tombstone is unsaved. A full disk must not prevent a
+    /// deletion, so a failed write is simply retried by a later call.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
         self.all.extend(more);
         let write = || files::replace_with_mode(&self.path, &serde_json::to_vec(&self.all)?, 0o600);

@@ -10,11 +10,11 @@ use super::describe;
 use crate::pipelines::Pipelines;
 use crate::util::log;
 
-/// Serves a replicated stream as a pipeline, whose stages run while this server is its leader.
+/// Serves a replicated stream as a pipeline. The pipeline's stages run while this server is the leader.
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
-    /// Whether the list says that the pipeline has events.
+    /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
     pub(super) id: u64,

@@ -1,4 +1,4 @@
-//! A server that belongs to a cluster: it knows the other servers, and has replicas of pipelines.
+//! Cluster support. A clustered server tracks the other servers, and holds replicas of pipelines.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -40,8 +40,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How often the streams in NATS are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a starting server waits for its seeds before it declares pipelines, which the seeds may already
-/// have.
+/// How long a starting server waits for its seeds before it declares pipelines. The seeds may already have
+/// those pipelines.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a waiting request polls its condition.
@@ -62,7 +62,7 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct State {
-    /// Pipelines of the configuration, until they are declared.
+    /// Pipelines from the configuration that aren't declared in the cluster yet.
     wanted: Vec<Definition>,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
@@ -80,9 +80,9 @@ struct Replica {
     record: Record,
     /// The record as it is stored on disk.
     saved: Option<Record>,
-    /// `None` while it restarts, or if it can't start.
+    /// `None` while replication restarts, or if it can't start.
     replication: Option<Replication>,
-    /// Alive as long as the replica's most recent replication thread.
+    /// Can be upgraded while the replica's most recent replication thread is running.
     thread: Weak<()>,
     steadiness: Steadiness,
 }
@@ -100,8 +100,8 @@ impl Replica {
 }
 
 impl Cluster {
-    /// Joins the cluster, and follows the pipelines of which this server has a replica. Clients reach it at
-    /// `url`.
+    /// Joins the cluster, and starts replicating the pipelines for which this server has a replica. `url` is
+    /// where clients reach this server.
     pub(crate) fn start(
         settings: &ClusterSettings,
         options: &ClusterOptions,
@@ -134,7 +134,7 @@ impl Cluster {
         }
         for (name, record) in records {
             if lock(&cluster.tombstones).has(&name, record.listing.id) {
-                // The first round removes it.
+                // The first reconciliation round removes this replica.
                 lock(&cluster.replicas).insert(name, Replica::new(record));
             } else {
                 cluster.follow(&name, record).map_err(|refusal| failed(&describe(&refusal.problems())))?;
@@ -214,7 +214,7 @@ impl Cluster {
         self.options.ca_file.as_deref()
     }
 
-    /// Returns why the cluster's pipelines can't be read or followed now.
+    /// Returns the reason why the cluster's pipelines currently can't be read or replicated, if any.
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.state).problem.clone()
     }
@@ -231,7 +231,7 @@ impl Cluster {
         state.warnings.iter().cloned().chain(hidden).collect()
     }
 
-    /// Returns the directories that were moved aside and are still there, each with its pipeline.
+    /// Returns the directories that were moved aside and still exist, each with the name of its pipeline.
     pub(crate) fn moved_aside(&self) -> Vec<(String, PathBuf)> {
         let mut all = Vec::new();
         for entry in fs::read_dir(self.pipelines.directory()).into_iter().flatten().flatten() {
@@ -267,7 +267,7 @@ impl Cluster {
         self.with_replication(name, Replication::details)
     }
 
-    /// Calls a function, which must not block, with the replication of a pipeline.
+    /// Calls a function with a pipeline's `Replication`. The function must not block.
     fn with_replication<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
         lock(&self.replicas).get(name)?.replication.as_ref().map(call)
     }
@@ -277,8 +277,8 @@ impl Cluster {
         lock(&self.state).wanted.push(definition);
     }
 
-    /// Makes this server the leader of a pipeline, and keeps the balancing from undoing that. Returns `None`
-    /// if the pipeline isn't replicated.
+    /// Makes this server the leader of a pipeline, and prevents the balancer from moving the leadership away
+    /// again. Returns `None` if the pipeline isn't replicated.
     pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         self.ensure_running().ok()?;
         {
@@ -290,7 +290,7 @@ impl Cluster {
         self.register();
         let (start, mut asked) = (Instant::now(), None::<Instant>);
         let result = loop {
-            // The node forgets the request when it reopens its replica.
+            // Repeat the request, because the node discards it when it reopens its replica.
             if asked.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
                 asked = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
@@ -308,8 +308,8 @@ impl Cluster {
         Some(result)
     }
 
-    /// Makes this server's history the authoritative one, and this server the leader. Returns `None` if the
-    /// pipeline isn't replicated.
+    /// Makes this server the leader, and declares its history authoritative. Returns `None` if the pipeline
+    /// isn't replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let start = Instant::now();
         self.with_replication(name, Replication::ask_to_resolve)?;
@@ -327,13 +327,13 @@ impl Cluster {
         }
     }
 
-    /// Hands over all pipelines that this server leads, and stops following the others. Returns the names of
-    /// the pipelines that didn't finish in time.
+    /// Hands over all pipelines that this server leads, and stops replicating the remaining pipelines.
+    /// Returns the names of the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
         self.end(limit, Replication::stop)
     }
 
-    /// Like [`stop`](Self::stop), but the other servers also stop counting on this server's replicas.
+    /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas.
     pub(crate) fn leave(&self, limit: Duration) -> Vec<String> {
         self.end(limit, Replication::leave)
     }

@@ -17,7 +17,8 @@ use super::{Cluster, POLL_INTERVAL, Replica, describe};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
-/// The timeout for a pipeline's handover when its definition changes, and for its thread to exit.
+/// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
+/// replication thread to exit.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many times an entry is reread while other servers keep changing it.
@@ -47,10 +48,11 @@ impl Cluster {
         result.and(self.remove_unused_logs())
     }
 
-    /// Reads the list, and syncs tombstones with it first, because they override everything else.
+    /// Reads the list. Tombstones are synchronized with the list first, because they override everything
+    /// else.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
-        // Copied before the list is read, so that a tombstone that arrives in between doesn't appear to be
-        // lost.
+        // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
+        // seem to be missing from the list.
         let known = lock(&self.tombstones).all.clone();
         let list = self.nats.list(only)?;
         lock(&self.tombstones).add(list.tombstones.difference(&known).cloned());
@@ -62,8 +64,8 @@ impl Cluster {
         Ok(self.nats.list(only)?)
     }
 
-    /// Reconciles one name between the list and this server, and returns its slot. The caller holds the
-    /// change lock.
+    /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
+    /// The caller holds the change lock.
     pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
         for _ in 0..MAX_ATTEMPTS {
             self.ensure_running()?;
@@ -113,7 +115,7 @@ impl Cluster {
         })
     }
 
-    /// Whether a local pipeline has this name here.
+    /// Whether this server has a local pipeline with this name.
     pub(super) fn has_local(&self, name: &str) -> bool {
         !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
@@ -137,7 +139,8 @@ impl Cluster {
     fn save_record(&self, name: &str) {
         let Some(record) = self.record(name) else { return };
         let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
-        // The stream reports a full disk, and the next round tries again.
+        // A failure can be ignored here. The stream itself reports a full disk, and the next round retries
+        // the write.
         if !is_saved
             && record.write(&self.pipelines.directory().join(name)).is_ok()
             && let Some(replica) = lock(&self.replicas).get_mut(name)
@@ -164,7 +167,7 @@ impl Cluster {
     /// replica with another id.
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         if self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition) {
-            // The others take over meanwhile.
+            // The other servers take over in the meantime.
             self.halt(name, HANDOVER_TIMEOUT)?;
         }
         let listing = record.listing.clone();
@@ -185,14 +188,14 @@ impl Cluster {
         match self.start_replication(name, &listing, alive) {
             Ok(replication) => {
                 let mut replicas = lock(&self.replicas);
-                // Checked under the lock: either a stopping server finds this replication, or it is stopped
-                // here.
+                // Check this under the lock, so that either the server's shutdown sees this replication, or
+                // the replication is stopped here.
                 self.ensure_running()?;
                 if let Some(replica) = replicas.get_mut(name) {
                     (replica.replication, replica.thread) = (Some(replication), thread);
                 }
             }
-            // Other servers may be able to run it, and this one tries again.
+            // Other servers may be able to run the pipeline, and this server will retry.
             Err(problems) => self.pipelines.fail(name, problems),
         }
         Ok(())
@@ -230,13 +233,13 @@ impl Cluster {
             .map_err(|error| vec![Problem::new(error.to_string())])
     }
 
-    /// Stops replicating a pipeline, and waits until nothing uses its directory. A leader has `limit` to hand
-    /// over.
+    /// Stops replicating a pipeline, and waits until nothing uses its directory. If this server is the
+    /// leader, `limit` is the timeout for the handover.
     pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
         let taken = lock(&self.replicas).get_mut(name).map(|it| (it.replication.take(), it.thread.clone()));
         let Some((replication, thread)) = taken else { return Ok(()) };
         let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
-        // It only has to stop; whether the handover succeeded doesn't matter here.
+        // The replication only has to stop. It doesn't matter here whether the handover succeeded.
         let _ = replication.map(|replication| replication.stop(limit));
         while thread.strong_count() > 0 {
             if Instant::now() >= deadline {
@@ -247,7 +250,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes the pipeline with this id. Nothing else removes a replica. The caller holds the change lock.
+    /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
+    /// the change lock.
     pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.nats.put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
@@ -284,12 +288,12 @@ impl Cluster {
     pub(super) fn forget(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);
-        // Under the lock, as is every registration.
+        // Unregister under the lock, because every registration also happens under the lock.
         self.membership.unregister(name);
     }
 
-    /// Removes the logs that don't belong to any pipeline. Each would otherwise keep its storage reserved in
-    /// NATS.
+    /// Removes the logs that don't belong to any pipeline. An unused log would otherwise keep its storage
+    /// reserved in NATS.
     pub(super) fn remove_unused_logs(&self) -> Result<(), Refusal> {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
@@ -304,7 +308,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Declares the pipelines of the configuration that the cluster doesn't have.
+    /// Declares the configured pipelines that don't exist in the cluster yet.
     pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
         let (wanted, mut result) = (std::mem::take(&mut lock(&self.state).wanted), Ok(()));
         for definition in wanted {

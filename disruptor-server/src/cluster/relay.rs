@@ -1,7 +1,7 @@
-//! Carries the events of `route` and `exec` stages to the server that leads their target.
+//! Relays the events of `route` and `exec` stages to the server that leads the target pipeline.
 //!
-//! They go through NATS rather than HTTP, because there is no client token to authorize them. Anyone who may
-//! publish to NATS can change pipelines anyway.
+//! The events travel over NATS rather than HTTP, because there is no client token to authorize them. Anyone
+//! who may publish to NATS can change pipelines anyway.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,16 +12,17 @@ use super::Cluster;
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
-/// The timeout after which a stage resends its events. They are deduplicated by id.
+/// The timeout after which a stage resends its events. Resent events are deduplicated by id.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The first byte of a request. The name of the pipeline and its events follow, each in postcard.
+/// The first byte of a request. It is followed by the pipeline's name and the events, both encoded with
+/// postcard.
 const FORMAT: u8 = 1;
 
 /// The sequence of the last event, or an error and whether it is permanent.
 type Response = Result<Sequence, (String, bool)>;
 
-/// Lets this server's stages publish to other servers, and theirs to this one.
+/// Starts the relay, which lets stages publish in both directions between this server and other servers.
 pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
     cluster.pipelines.kinds().relay_through(Box::new(Arc::downgrade(cluster)));
     let pipelines = Arc::downgrade(&cluster.pipelines);
@@ -62,7 +63,8 @@ impl Relay for Weak<Cluster> {
     }
 }
 
-/// Divides events among requests of at most `max_bytes`. A larger event gets a request of its own.
+/// Splits events into requests of at most `max_bytes`. An event larger than that is sent in a separate
+/// request.
 fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
     let mut requests: Vec<Vec<u8>> = Vec::new();
     for event in events {

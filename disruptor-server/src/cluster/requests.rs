@@ -21,8 +21,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let problem = Problem::new(error.to_string());
-        // Even if NATS rejects the login, the request is valid: it will succeed once the operator has fixed
-        // that.
+        // Even if NATS rejects the login, the request is valid. It will succeed once the operator has fixed
+        // the login.
         if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
     }
 }
@@ -35,7 +35,7 @@ impl Cluster {
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
-        // Before the lock, so that requests don't wait for NATS one after another.
+        // Wait before taking the lock, so that concurrent requests wait for NATS in parallel.
         self.nats.wait_for_connection("create the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
@@ -65,7 +65,7 @@ impl Cluster {
                 return Ok((known.clone(), known.id == new.id));
             }
             self.ensure_unused(name, &slot)?;
-            // The log comes first: without room for it, nothing is declared.
+            // Create the log first, so that nothing is declared if NATS has no room for the log.
             let created = self.nats.create_log(name, new.id);
             let declared = created.and_then(|()| self.nats.put_listing(name, &new, &slot));
             if !matches!(declared, Ok(true)) {
@@ -75,8 +75,8 @@ impl Cluster {
         }
     }
 
-    /// Rejects a name that is missing from the list if some server still has a replica of that name and is
-    /// about to restore it.
+    /// Rejects a name that is missing from the list, if some server still has a replica with that name and is
+    /// about to restore the list entry.
     fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
@@ -91,8 +91,8 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Changes a pipeline's definition on all servers. If it is local, its stages get `limit` to finish their
-    /// current event.
+    /// Changes a pipeline's definition on all servers. If the pipeline is local, its stages have up to
+    /// `limit` to finish their current event.
     pub(crate) fn change(&self, definition: &Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         let (name, text) = (&definition.name, stored(definition)?);
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -114,7 +114,8 @@ impl Cluster {
         self.wait_for_leader(name)
     }
 
-    /// Converts a local pipeline, with its events, to a replicated one. If that fails, it stays local.
+    /// Converts a local pipeline to a replicated pipeline, keeping its events. If the conversion fails, the
+    /// pipeline stays local.
     fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.settle(name)?;
         let taken = || {
@@ -136,8 +137,8 @@ impl Cluster {
         self.nats.create_log(name, listing.id).map_err(Refusal::from).map_err(give_up)?;
         self.pipelines.close_local(local, limit).map_err(give_up)?;
         let refusal = match self.lead_alone(name, &listing) {
-            // Without a response it may have been declared, so it can't be rolled back: the next round
-            // completes it.
+            // If NATS didn't respond, the pipeline may have been declared anyway, so the conversion can't be
+            // rolled back. The next round completes the conversion.
             Ok(()) if self.nats.put_listing(name, &listing, &slot)? => return Ok(()),
             Ok(()) => taken(),
             Err(refusal) => refusal,
@@ -146,9 +147,10 @@ impl Cluster {
         let directory = self.pipelines.directory().join(name);
         unmark(&directory).map_err(|error| failed(&directory, &error))?;
         self.forget(name);
-        // Clients get the reason if this fails.
+        // If reopening fails, the reason is reported to clients.
         if let Ok(local) = self.pipelines.reopen_local(&old) {
-            // Retention would wait for this consumer. It doesn't exist if replication never started.
+            // Remove this consumer, or retention would wait for it. The consumer doesn't exist if replication
+            // never started.
             let _ = local.pipeline.stream().remove_consumer(REPLICATE);
         }
         Err(give_up(refusal))
@@ -167,12 +169,12 @@ impl Cluster {
         led.map(drop).map_err(|reason| Refusal::Later(Problem::new(format!("it stays local: {reason}"))))
     }
 
-    /// Deletes a pipeline on all servers. Returns false if there is none.
+    /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
         self.nats.wait_for_connection("delete the pipeline")?;
         let _one_at_a_time = self.pipelines.lock_changes();
-        // Delete the pipeline that the caller could have seen here, not a new one that takes its name
-        // meanwhile.
+        // Delete only the pipeline that the caller could have seen on this server. A new pipeline may take
+        // the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
         // A write to an unresponsive NATS could take effect after the request has failed.
         self.ensure_running()?;
@@ -181,8 +183,8 @@ impl Cluster {
     }
 
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        // Wait for the replicas, so that the first events get the full guarantee too, but not indefinitely
-        // for a slow server.
+        // Wait for the replicas, so that even the first events get the full guarantee. The wait is bounded,
+        // because a server may be slow.
         let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         let deadline = Instant::now() + VOTERS_TIMEOUT;
         let is_ready = |status: &Status| {

@@ -1,4 +1,5 @@
-//! Decides what a server does when the list in NATS and its own disk differ. Either can be the older one.
+//! Decides what a server does when the pipeline list in NATS differs from the server's disk. Either side may
+//! be out of date.
 
 use disruptor_cluster::{Content, Listing};
 
@@ -19,17 +20,18 @@ pub(super) struct Facts<'a> {
     pub(super) is_deleted: &'a dyn Fn(u64) -> bool,
 }
 
-/// The next thing to do about a name.
+/// The next action for a pipeline name.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Nothing,
     /// Replicate this pipeline.
     Follow(Listing),
-    /// Write this into the list.
+    /// Write this entry to the list.
     Restore(Listing),
-    /// Delete the pipeline with this id, here and in the list, because it was already deleted elsewhere.
+    /// Delete the pipeline with this id from this server and from the list, because it was already deleted
+    /// elsewhere.
     Delete(u64),
-    /// Give up the name, and keep the files.
+    /// Release the name, but keep the files.
     MoveAside,
 }
 
@@ -52,14 +54,14 @@ impl Facts<'_> {
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(listed) if (self.is_deleted)(listed.id) => restore(),
-            // Earlier releases don't report whether they have events, and erase a replica whose id leaves the
-            // list.
+            // Earlier releases don't report whether they have events, and they erase a replica when its id is
+            // removed from the list.
             Content::Declared(listed) if own.listing.has_events && !listed.has_events && !self.is_legacy => {
                 restore()
             }
             Content::Declared(_) => Step::MoveAside,
-            // An earlier release has deleted a pipeline of this name, without its id. Only the timestamps
-            // show which one.
+            // An earlier release deleted a pipeline with this name, but didn't record its id. Only the
+            // timestamps show which pipeline was deleted.
             Content::Deleted(None) => match own.seen_micros {
                 0 if self.written_micros < own.listing.changed_micros => restore(),
                 seen if self.written_micros < seen => restore(),

@@ -1,5 +1,5 @@
-//! What happens to every request, on the fast path and through hyper: checks, forwarding to the leader, its
-//! span, the counters and the log.
+//! The steps that apply to every request, both on the fast path and in hyper: access checks, forwarding to
+//! the leader, tracing, counting and logging.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
 
-/// Answers a request with what `route` returns, if the client may send it and this server serves it.
+/// Responds with the result of `route`, if the request is allowed and isn't meant for another server.
 pub(super) async fn answer<B, F>(
     app: &Shared,
     client: &Client,
@@ -38,7 +38,7 @@ where
             match forward::detour(app, request.method(), request.uri(), request.headers()).await {
                 Some(Detour::Respond(response)) => response,
                 Some(Detour::Forward(leader)) => {
-                    // Boxed, so that the state of all other requests stays small.
+                    // Box this future, so that the futures of all other requests stay small.
                     let forwarded = Box::pin(leader.forward(app, caller, request.map(Into::into)));
                     forwarded.await.unwrap_or_else(IntoResponse::into_response)
                 }

@@ -1,4 +1,4 @@
-//! What a handler can tell the task that serves its connection.
+//! The state that a handler shares with the task that serves its connection.
 
 use std::io;
 use std::pin::Pin;
@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 
 use crate::util::lock;
 
-/// The connection of a request. It counts as open, and a stop waits for it, as long as a clone exists: a
-/// WebSocket outlives its request.
+/// The connection of a request. While any clone exists, the connection counts as open and a shutdown waits
+/// for it. This matters because a WebSocket outlives its request.
 #[derive(Clone, Debug)]
 pub(super) struct Connection(Arc<State>);
 
@@ -23,7 +23,7 @@ struct State {
 }
 
 impl Connection {
-    /// Returns a connection, and what completes when its last clone is dropped.
+    /// Returns a connection, and a receiver that completes when the connection's last clone is dropped.
     pub(super) fn new() -> (Self, oneshot::Receiver<()>) {
         let (is_open, ended) = oneshot::channel();
         (Self(Arc::new(State { ends_when_closed: AtomicBool::new(false), _is_open: is_open })), ended)
@@ -41,7 +41,8 @@ impl Connection {
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the client of an endless response has disconnected. If not, the task is woken when it does.
+    /// Whether the client of an endless response has disconnected. If it hasn't, the task will be woken when
+    /// the client disconnects.
     pub(super) fn is_abandoned<R: AsyncRead + Unpin>(
         &self,
         input: &Input<R>,
@@ -53,12 +54,12 @@ impl Connection {
     }
 }
 
-/// The receiving side of a connection, whose end can be watched while hyper owns a clone.
+/// The receiving side of a connection. It can be checked for EOF while hyper owns a clone.
 pub(super) struct Input<R>(Arc<Mutex<BufReader<R>>>);
 
 impl<R: AsyncRead> Input<R> {
     pub(super) fn new(reader: R) -> Self {
-        // Watching needs one byte, and larger reads bypass the buffer.
+        // Detecting EOF needs only a one-byte buffer, and larger reads bypass the buffer.
         Self(Arc::new(Mutex::new(BufReader::with_capacity(1, reader))))
     }
 }

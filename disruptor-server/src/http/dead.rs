@@ -123,7 +123,7 @@ struct Named {
     scope: String,
     event: Sequence,
     settlement: Option<Settlement>,
-    /// The settlement of this dead letter alone, ignoring those of other stages for the same event.
+    /// The settlement of this dead letter alone, ignoring the settlements of other stages for the same event.
     own_settlement: Option<Settlement>,
 }
 
@@ -195,14 +195,15 @@ pub(super) async fn resend(
         let stream = hosted.pipeline.stream();
         let receipt = named.letters.get(number, |letter| {
             if body.is_empty() {
-                // The dead letters of all stages share one id, because they may be resent concurrently.
+                // All dead letters of one event use the same id, because they may be resent concurrently.
                 let id = format!("dead/event-{}", named.event);
                 return Ok(stream.publisher().publish(letter.event.message().id(&id))?);
             }
             if let Err(error) = serde_json::from_slice::<IgnoredAny>(&body) {
                 return Err(Failure::bad_request(format!("the new data isn't JSON: {error}")));
             }
-            // JSON strings can't contain raw line breaks, so these are only whitespace between tokens.
+            // JSON strings can't contain raw line breaks, so any line break is just whitespace between
+            // tokens.
             let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
             let line: Vec<u8> = body.iter().map(|byte| if is_end(byte) { b' ' } else { *byte }).collect();
             let message = letter.event.with_payload(&line).message().json();

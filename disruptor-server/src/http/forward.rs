@@ -1,4 +1,4 @@
-//! Sends requests that only a pipeline's leader can serve to that server, with the caller's token.
+//! Forwards requests that only a pipeline's leader can serve to the leader, with the caller's token.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -22,10 +22,11 @@ use super::problem::Failure;
 use crate::app::App;
 use crate::cluster::Cluster;
 
-/// Marks a forwarded request, and has the address of its client.
+/// Marks a request as forwarded. The value is the original client's address.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-for");
 
-/// The headers that the leader gets. `Origin` and `Host` are about this server, which has checked them.
+/// The request headers that are forwarded to the leader. `Origin` and `Host` are omitted, because they refer
+/// to this server, which has already checked them.
 const REQUEST_HEADERS: [HeaderName; 10] = [
     ACCEPT,
     AUTHORIZATION,
@@ -39,7 +40,8 @@ const REQUEST_HEADERS: [HeaderName; 10] = [
     HeaderName::from_static("tracestate"),
 ];
 
-/// The headers that the client gets. The others are about the connection to the leader.
+/// The response headers that are passed back to the client. All other headers concern only the connection to
+/// the leader.
 const RESPONSE_HEADERS: [HeaderName; 5] =
     [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE];
 
@@ -49,11 +51,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request waits for a handover, or for a pipeline that another server has just created. Both take
-/// less than the one second after which a client would retry.
+/// How long a request waits for a handover, or for a pipeline that another server has just created. Both
+/// normally finish within one second, which is how long a client would wait before retrying.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often the request polls during that wait.
+/// How often a request polls while it waits for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The address of the client that has sent a request.
@@ -100,7 +102,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     })
 }
 
-/// Returns the status of a replicated pipeline, after a short wait if its leader is about to be known.
+/// Returns the status of a replicated pipeline. Waits briefly if a leader is expected soon.
 async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
     let mut deadline = None;
     loop {
@@ -118,8 +120,8 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
 }
 
 impl Leader {
-    /// Finds the server to which a request with these headers goes. Returns `None` if this server leads the
-    /// pipeline, or that isn't replicated.
+    /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the
+    /// pipeline, or if the pipeline isn't replicated.
     pub(super) async fn find(
         app: &App,
         pipeline: &str,
@@ -201,7 +203,7 @@ impl Leader {
             reason = &mut abandoned => return Err(unanswered(&node, reason)),
         };
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
-            // An older version that has just handed over.
+            // The other server runs an older version, and has just handed over the leadership.
             return Err(Failure::later(format!("`{node}` no longer leads the pipeline")));
         }
         let (status, headers) = (response.status(), only(response.headers(), &RESPONSE_HEADERS));
@@ -234,9 +236,9 @@ impl Leader {
         Ok(response)
     }
 
-    /// Completes, with the reason, when a response is no longer worth waiting for. A timeout can't decide
-    /// that, because NDJSON streams may last forever; and a machine that loses power doesn't close its
-    /// connections.
+    /// Completes, with the reason, when the leader's response is no longer worth waiting for. A timeout
+    /// wouldn't work, because NDJSON streams may last forever. Waiting for the connection to close wouldn't
+    /// work either, because a machine that loses power doesn't close its connections.
     async fn abandoned(self, app: Shared) -> &'static str {
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -270,7 +272,7 @@ fn only(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Returns the innermost error. The others only name the layers of the client.
+/// Returns the innermost error. The outer errors only name the layers of the HTTP client.
 fn cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
@@ -287,7 +289,7 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> Failure {
     Failure::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
 
-/// The request may have taken effect. Clients retry a 503 blindly, so this is a 502.
+/// The request may have taken effect. Clients retry a 503 unconditionally, so respond with 502 instead.
 fn unanswered(node: &str, reason: &str) -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have taken effect; retry it with the same Idempotency-Key")

@@ -81,7 +81,8 @@ fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<S
     Ok(token.name.clone())
 }
 
-/// Returns a header as a string. A value that isn't text becomes a string that matches no name.
+/// Returns a header as a string. A value that isn't valid text is replaced by a string that can't match any
+/// name.
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
@@ -98,8 +99,9 @@ pub(super) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
 
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
     let is_own = site(origin).is_some_and(|site| {
-        // A proxy replaces `Host`, so rely on the browser to report a same-origin request. That isn't enough
-        // without tokens: a foreign page whose DNS name was rebound to the proxy is same-origin too.
+        // A proxy replaces `Host`, so rely on the browser to report that a request is same-origin. Without
+        // tokens, the browser's report isn't enough, because a foreign page whose DNS name was rebound to the
+        // proxy is also same-origin.
         let is_proxied = text(headers, "sec-fetch-site").is_some_and(|site| site == "same-origin")
             && (!settings.tokens.is_empty() || is_local(site));
         is_proxied || text(headers, HOST).is_some_and(|host| host == site)

@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Says that the key ends in the number of a part, and whether more parts follow.
+/// Indicates that the idempotency key ends in a part number, and whether more parts follow.
 pub(super) const IDEMPOTENCY_PART: HeaderName = HeaderName::from_static("idempotency-part");
 
 /// Asks a leader whether it would accept the idempotency key, without publishing.
@@ -13,10 +13,12 @@ pub(super) const DRY_RUN: HeaderName = HeaderName::from_static("disruptor-dry-ru
 
 pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// In a response with events: the `Last-Event-ID` with which to resume if none of them arrives.
+/// Sent in responses that contain events. The value is the `Last-Event-ID` to resume from if the client
+/// receives no event.
 pub(super) const RESUME_ID: HeaderName = HeaderName::from_static("disruptor-last-event-id");
 
-/// In a response with events: the id that distinguishes their pipeline from others with the same name.
+/// Sent in responses that contain events. The value is an id that distinguishes the pipeline from other
+/// pipelines with the same name.
 pub(super) const INSTANCE: HeaderName = HeaderName::from_static("disruptor-instance");
 
 pub(super) const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");

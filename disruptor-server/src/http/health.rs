@@ -29,8 +29,8 @@ use crate::observe::{CLUSTER, HttpMetrics};
 )]
 pub(super) async fn health(State(app): State<Shared>) -> Response {
     let is_open = app.settings().tokens.is_empty();
-    // This route is public, so it omits the reason. The pipeline's own health route has it, and needs a
-    // token.
+    // This route is public, so it omits the reason. The pipeline's own health route includes the reason, and
+    // requires a token.
     let problems = app.outages().0.into_iter().map(|(name, outage)| match name.as_str() {
         _ if is_open => (name, outage.reason),
         CLUSTER => (name, "see the alerts".to_owned()),
@@ -69,11 +69,11 @@ pub(super) async fn pipeline_health(
         (Some(outage), ..) => (PipelineState::Unavailable, Some(outage.reason)),
         (_, _, Ok(hosted)) => (hosted.pipeline.report().state, None),
         (_, Some(status), _) => (status.state, status.problem),
-        // Its replica is closed for a handover.
+        // The pipeline's replica is closed during a handover.
         _ if is_replicated(&app, &pipeline) => (PipelineState::Running, None),
         (_, _, Err(failure)) => return Err(failure),
     };
-    // The alerts may be a moment older than the state.
+    // The alerts may lag slightly behind the state.
     let status = match (state, app.observer.status(Some(&pipeline))) {
         (PipelineState::Unavailable, _) => HealthStatus::Critical,
         (PipelineState::Stopped, HealthStatus::Ok) => HealthStatus::Warning,

@@ -1,4 +1,4 @@
-//! Accepts connections, and hands their requests on.
+//! Accepts connections, and dispatches their requests.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -39,7 +39,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reader has to receive its last events when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Accepts connections until the server stops, and then waits until all of them have ended.
+/// Accepts connections until the server stops, and then waits until all connections have closed.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     let mut connections = JoinSet::new();
     let mut stops = app.stops();
@@ -71,7 +71,8 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
 fn refuse(mut stream: TcpStream) {
     tokio::spawn(async move {
         let body = Failure::later("the server has too many connections").code(Code::RateLimited).to_line();
-        // The request isn't read, so its origin isn't known. Any page may learn this much.
+        // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin
+        // may read it.
         let response = format!(
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
              Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
@@ -83,7 +84,7 @@ fn refuse(mut stream: TcpStream) {
 }
 
 async fn connect(stream: TcpStream, peer: SocketAddr, app: Shared, router: Router) {
-    // Send small responses immediately. With Nagle's algorithm, some are delayed by 40 ms.
+    // Send small responses immediately. Nagle's algorithm would delay some of them by 40 ms.
     let _ = stream.set_nodelay(true);
     // TCP keepalive detects a reader that has vanished, even while nothing is sent.
     let keepalive =
@@ -105,8 +106,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = app.clients.get(peer.ip());
-    // From now on a stop wakes this task, which then checks `is_stopping`. Polling the receiver each time
-    // would be slower, because all connections share it.
+    // From here on, a shutdown wakes this task, which then checks `is_stopping`. Polling the receiver on
+    // every wake-up would be slower, because all connections share the channel.
     let mut stops = app.stops();
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
@@ -114,11 +115,11 @@ where
     let Some(begun) = quick::serve(&mut stream, &app, &client).await else { return };
     let (connection, ended) = Connection::new();
     serve_with_hyper(begun, stream, &app, &client, router, connection).await;
-    // A WebSocket is still open. It ends by itself when the server stops.
+    // A WebSocket may still be open. It closes itself when the server stops.
     let _ = ended.await;
 }
 
-/// Answers the requests of a connection from which the fast path has read `begun`.
+/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read.
 async fn serve_with_hyper<S>(
     begun: Bytes,
     stream: S,
@@ -146,7 +147,7 @@ async fn serve_with_hyper<S>(
         connection.begin_request();
         let request = request.map(Body::new);
         let response = if guard::has_allowed_origin(app, request.headers()) {
-            // Boxed, so that the state of all other requests stays small.
+            // Box this future, so that the futures of all other requests stay small.
             Box::pin(cors::serve(request, respond)).left_future()
         } else {
             respond(request).right_future()
@@ -157,7 +158,8 @@ async fn serve_with_hyper<S>(
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
     let has_ended = poll_fn(|context| {
-        // A broken connection isn't logged: it concerns only the client, which already knows.
+        // A broken connection isn't logged, because it affects only the client, and the client sees the error
+        // itself.
         if served.as_mut().poll(context).is_ready() || connection.is_abandoned(&input, context) {
             Poll::Ready(true)
         } else if app.is_stopping() {
@@ -169,8 +171,8 @@ async fn serve_with_hyper<S>(
     if !has_ended.await {
         served.as_mut().graceful_shutdown();
         if reads.load(Ordering::Relaxed) {
-            // A reader that doesn't drain its response would delay the shutdown. It can resume later by
-            // sequence.
+            // A reader that doesn't drain its response would delay the shutdown. The reader can resume from
+            // its last sequence later.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
         } else {
             let _ = served.await;

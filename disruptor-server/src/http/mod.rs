@@ -92,8 +92,8 @@ impl utoipa::Modify for RenamedKeys {
     }
 }
 
-/// Declares the router and the OpenAPI description from one table. The server reads the description from its
-/// file, so the code that builds it stays out of the program.
+/// Declares the router and the OpenAPI description from one table. The server serves the description from a
+/// generated file, so the code that builds the description isn't linked into the binary.
 macro_rules! routes {
     ($($method:ident $path:literal => $module:ident::$function:ident,)*) => {
         #[derive(OpenApi)]
@@ -216,8 +216,8 @@ fn find(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
         .known(names))
 }
 
-/// Returns a pipeline for a change that only its leader may make. A standby gets here if the leader has just
-/// changed, or if the name is percent-encoded in the URL.
+/// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the
+/// leader has just changed, or if the name is percent-encoded in the URL.
 fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
     let hosted = find(app, name)?;
     match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
@@ -302,7 +302,7 @@ impl<S: Send + Sync> FromRequest<S> for Payload {
 mod tests {
     use super::*;
 
-    /// Write the file again with `UPDATE=1 cargo test -p disruptor-server openapi`.
+    /// Regenerate the file with `UPDATE=1 cargo test -p disruptor-server openapi`.
     #[test]
     fn openapi_document_in_the_repository_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");

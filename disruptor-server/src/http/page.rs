@@ -8,7 +8,7 @@ use axum::routing::get;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Its files: path, content type and content.
+/// The dashboard's files, each as path, content type and content.
 const FILES: [(&str, &str, &str); 16] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("../../page/style.css")),
@@ -28,7 +28,8 @@ const FILES: [(&str, &str, &str); 16] = [
     ("/page/publish.js", SCRIPT, include_str!("../../page/publish.js")),
 ];
 
-/// The page runs only its own script, talks only to this server, and can't turn text into HTML.
+/// The content security policy. The page may run only its own script, connect only to this server, and never
+/// interpret strings as HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";

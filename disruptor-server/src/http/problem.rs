@@ -1,4 +1,4 @@
-//! Errors as clients get them: problem details (RFC 9457) with a cause and a hint.
+//! Error responses in the problem details format (RFC 9457), with a cause and a hint.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) struct Failure(Box<Refusal>);
 pub(crate) struct OtherResponses(Failure);
 
 impl Failure {
-    /// Creates a failure with the general code of its status.
+    /// Creates a failure with the generic error code for its status.
     pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self(Box::new(build!(Refusal {
             status: status.as_u16(),
@@ -57,7 +57,7 @@ impl Failure {
         if status.is_client_error() {
             failure.0.code = Code::InvalidDefinition;
         } else {
-            // The definition isn't at fault, so the codes of definitions don't apply.
+            // The definition didn't cause this failure, so the error codes for definitions don't apply.
             problems.iter_mut().for_each(|problem| problem.code = failure.0.code);
         }
         (failure.0.problems, failure.0.help) = (problems, help);

@@ -1,6 +1,6 @@
-//! The fast path for small publish requests, for which hyper would take half of the CPU time. At the first
-//! request of any other kind, the connection falls back to hyper for good. `tests/api/paths.rs` compares the
-//! two.
+//! The fast path for small publish requests. Serving these requests with hyper would spend half of the CPU
+//! time in hyper. A connection switches to hyper permanently at the first request of any other kind.
+//! `tests/api/paths.rs` compares the two paths.
 
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
@@ -26,7 +26,7 @@ use super::publish::{self, PublishQuery};
 use crate::app::App;
 use crate::clients::Client;
 
-/// The size of the largest request that is served here, with its head.
+/// The maximum size of a request on the fast path, including its head.
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 
 /// The number of bytes that are read at a time.
@@ -34,8 +34,9 @@ const READ_BYTES: usize = 4 << 10;
 
 const MAX_HEADERS: usize = 32;
 
-/// Serves requests until one arrives that the fast path can't handle. Returns the bytes already read of that
-/// request, or `None` if the connection has ended. A stop of the server must wake this task.
+/// Serves requests until a request arrives that the fast path can't handle. Returns the bytes of that request
+/// that were already read, or `None` if the connection has closed. The caller must ensure that a server
+/// shutdown wakes this task.
 pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> Option<Bytes>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -115,7 +116,7 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
         return Err(Unusual);
     }
     let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;
-    // Acknowledgements of lines are streamed.
+    // Acks for NDJSON lines are streamed, which the fast path doesn't support.
     if begin.saturating_add(length) > MAX_REQUEST_BYTES || accepts(&headers, "ndjson") {
         return Err(Unusual);
     }
@@ -131,7 +132,8 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
     Ok(Some(request))
 }
 
-/// Returns the headers and the length of the body, unless they ask for something unusual.
+/// Returns the headers and the length of the body, unless a header requires something that the fast path
+/// doesn't support.
 fn read_headers(headers: &[httparse::Header<'_>]) -> Option<(HeaderMap, usize)> {
     let (mut map, mut length) = (HeaderMap::with_capacity(headers.len()), None);
     for header in headers {
@@ -152,7 +154,7 @@ fn read_headers(headers: &[httparse::Header<'_>]) -> Option<(HeaderMap, usize)> 
     Some((map, length?))
 }
 
-/// Writes a response. `ends` says that the connection closes after it.
+/// Writes a response. If `ends` is true, the connection closes after the response.
 async fn write(response: Response, date: &str, ends: bool, into: &mut Vec<u8>) {
     let (parts, mut body) = response.into_parts();
     let mut text = Bytes::new();
@@ -180,7 +182,7 @@ async fn write(response: Response, date: &str, ends: bool, into: &mut Vec<u8>) {
     into.extend_from_slice(&text);
 }
 
-/// The time as HTTP writes it, which changes once a second.
+/// The current time in HTTP date format. It changes once per second.
 #[derive(Default)]
 struct Date {
     text: String,

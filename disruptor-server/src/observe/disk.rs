@@ -1,18 +1,19 @@
-//! How much of the disk is used, and by whom.
+//! Measures disk usage, in total and per pipeline.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The size of a disk and what is left of it, in bytes.
+/// The total and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Space {
     pub(super) free: u64,
     pub(super) size: u64,
 }
 
-/// The last measurement. A scrape only reads this, so it costs the same however many files there are.
+/// The last measurement. A scrape reads only this cached value, so its cost doesn't depend on the number of
+/// files.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiskUse {
     pub(super) space: Option<Space>,

@@ -13,14 +13,14 @@ use disruptor_runtime::{Monitor, StageSnapshot, StateSnapshot};
 
 use super::source::{Sample, Source, StageSample};
 
-/// The name of the first engine that wasn't given one. Later ones get `-2`, `-3` and so on.
+/// The default name of the first unnamed engine. Later unnamed engines get the suffixes `-2`, `-3` and so on.
 const ENGINE_NAME: &str = "agents";
 
 /// Appended to the name of an embedded source while a served pipeline has the same name. Neither name can
 /// contain a dot.
 const CLASH_SUFFIX: &str = ".embedded";
 
-/// An engine, whatever the type of its messages is.
+/// An engine with its message type erased.
 trait Agents: Source {
     fn list(&self) -> Vec<AgentStatus>;
     fn restart(&self, agent: &str) -> Result<(), ControlError>;
@@ -71,8 +71,8 @@ impl Embedded {
         if problems.is_empty() { Ok(()) } else { Err(ConfigError { problems }) }
     }
 
-    /// Returns the sources under names that no served pipeline has. Clients and other servers create
-    /// pipelines at any time, so a clash must not be an error.
+    /// Returns the sources, renamed where necessary so that they don't clash with a served pipeline. Clients
+    /// and other servers can create pipelines at any time, so a clash must not be an error.
     pub(super) fn sources(&self, is_served: impl Fn(&str) -> bool) -> Vec<(String, Arc<dyn Source>)> {
         let engines = self.engines.iter().map(|(_, engine)| Arc::clone(engine) as Arc<dyn Source>);
         let monitors = self.monitors.iter().map(|(_, monitor)| Arc::clone(monitor) as Arc<dyn Source>);
@@ -84,7 +84,7 @@ impl Embedded {
         self.engines.iter().flat_map(|(_, engine)| engine.list()).collect()
     }
 
-    /// Restarts an agent of the first engine that has it.
+    /// Restarts the named agent in the first engine that has such an agent.
     pub(crate) fn restart(&self, agent: &str) -> Result<(), ControlError> {
         let mut all = Vec::new();
         for (_, engine) in &self.engines {
@@ -152,7 +152,8 @@ impl Source for Monitor {
         let events = snapshot.published.unsigned_abs();
         let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
         for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {
-            // By name: a pipeline that was built at run time may have changed between the two calls.
+            // Match by name, because a pipeline that was built at run time may have changed between the two
+            // calls.
             let after = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
             let after: Vec<_> = after.map(|index| rows[*index].name.to_owned()).collect();
             let upstream = snapshot.stages.iter().filter(|other| after.contains(&other.stage));

@@ -17,12 +17,12 @@ use super::disk::DiskUse;
 use super::source::{Sample, StageSample};
 use crate::util::lock;
 
-/// What the HTTP server has done since its start.
+/// The HTTP server's counters since startup.
 #[derive(Debug)]
 pub(crate) struct HttpMetrics {
     pub(crate) uptime: Duration,
     pub(crate) refused_connections: u64,
-    /// By the first digit of their status.
+    /// Response counts, indexed by the first digit of the status.
     pub(crate) responses: [u64; 6],
 }
 
@@ -245,8 +245,9 @@ fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> La
 
 /// Writes a counter, if the name ends with `_total`, or else a gauge.
 ///
-/// The library's counters follow OpenMetrics, whose `TYPE` line lacks the suffix, so that a parser of the
-/// format 0.0.4 would take the samples as untyped. Written as a gauge's, a sample has its family's name.
+/// The library's counters follow OpenMetrics, in which the `TYPE` line omits the `_total` suffix. A parser of
+/// format 0.0.4 would therefore treat the samples as untyped. Encoding a sample as a gauge gives it the same
+/// name as its family.
 fn family<V: EncodeGaugeValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
@@ -266,7 +267,8 @@ fn family<V: EncodeGaugeValue>(
     Ok(())
 }
 
-/// Returns each bucket's upper bound and its own count: the library adds them up.
+/// Returns each bucket's upper bound and its non-cumulative count. The library computes the cumulative
+/// counts.
 fn buckets(histogram: &LatencyHistogram) -> Vec<(f64, u64)> {
     let bounded = histogram.buckets().map(|(bound, count)| (bound.as_secs_f64(), count));
     let (all, mut below) = (bounded.chain([(f64::INFINITY, histogram.count())]), 0);

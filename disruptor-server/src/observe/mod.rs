@@ -90,7 +90,8 @@ impl Observer {
         changed.remove_monitor(&name);
         changed.add_monitor(name, monitor);
         changed.check()?;
-        // The old monitor may be the last owner of its ring, whose events run the program's destructors.
+        // The old monitor may be the last owner of its ring. Dropping the ring drops its events, which runs
+        // the embedding program's destructors.
         let old = std::mem::replace(&mut *embedded, changed);
         drop((embedded, old));
         Ok(())
@@ -123,7 +124,7 @@ impl Observer {
         let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
         for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
             if !samples.iter().any(|sample| sample.status.name == name) {
-                // Without an outage, it is a replica that is closed for a handover.
+                // If there is no outage, the pipeline is a replica that is closed for a handover.
                 let status = build!(PipelineStatus { name, state: PipelineState::Running });
                 samples.push(Sample { is_closed: true, ..Sample::new(status) });
             }
@@ -160,7 +161,8 @@ impl Observer {
         build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines })
     }
 
-    /// Returns the level of the worst alert at the last evaluation, or of those about one pipeline.
+    /// Returns the level of the most severe alert at the last evaluation. If `pipeline` is given, only that
+    /// pipeline's alerts count.
     pub(crate) fn status(&self, pipeline: Option<&str>) -> HealthStatus {
         HealthStatus::of(&self.last_alerts(pipeline))
     }

@@ -1,5 +1,5 @@
-//! Decides which pipelines accept no events on this server. Health, states, metrics and alerts all use this,
-//! so that they agree.
+//! Determines which pipelines accept no events on this server. Health checks, states, metrics and alerts all
+//! use this module, so they agree with each other.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,11 +11,13 @@ use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
 use crate::util::lock;
 
-/// A replicated pipeline may be without a leader for this long: twice the default lease. A load balancer
-/// would otherwise drop all servers at once in every handover.
+/// How long a replicated pipeline may be without a leader before that counts as an outage. This is twice the
+/// default lease. Without a grace period, a load balancer would drop all servers at once during every
+/// handover.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// Stands for all replicated pipelines while the server can't learn their names. No pipeline has this name.
+/// A placeholder for all replicated pipelines while the server can't retrieve their names. No pipeline has
+/// this name.
 pub(crate) const CLUSTER: &str = "(cluster)";
 
 /// Why a pipeline takes no events.
@@ -37,7 +39,7 @@ pub(crate) enum Cause {
 pub(crate) struct Outages(pub(crate) BTreeMap<String, Outage>);
 
 impl Outages {
-    /// Adds to a pipeline's status what only the server knows.
+    /// Adds the outage information, which only the server has, to a pipeline's status.
     pub(crate) fn apply(&self, status: PipelineStatus) -> PipelineStatus {
         let Some(outage) = self.0.get(&status.name) else { return status };
         build!(PipelineStatus {
@@ -48,11 +50,11 @@ impl Outages {
     }
 }
 
-/// Remembers since when replicated pipelines don't work.
+/// Tracks when each replicated pipeline stopped working.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
-    /// When each pipeline's grace period ends, or `None` while it works. There is no map before the first
-    /// check.
+    /// When each pipeline's grace period ends, or `None` while the pipeline works. The map itself is `None`
+    /// before the first check.
     deadlines: Mutex<Option<BTreeMap<String, Option<Instant>>>>,
 }
 
@@ -96,7 +98,8 @@ impl Detector {
         now: Instant,
     ) -> Outages {
         let mut deadlines = lock(&self.deadlines);
-        // A server that has just started has no grace period, so that it gets no requests until it works.
+        // A server that has just started gets no grace period, so that it receives no requests until it is
+        // ready.
         let grace = if deadlines.is_some() { GRACE } else { Duration::ZERO };
         let before = deadlines.take().unwrap_or_default();
         let (deadlines, mut outages) = (deadlines.insert(BTreeMap::new()), BTreeMap::new());

@@ -1,4 +1,5 @@
-//! What the server observes. Metrics, alerts and history know only [`Sample`], whatever produced it.
+//! The sources that the server monitors. Metrics, alerts and history depend only on [`Sample`], not on the
+//! kind of source.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::pipelines::Hosted;
 
 /// Something that takes events and has stages.
 pub(crate) trait Source: Send + Sync {
-    /// Returns its present state under this name. It must not wait for a disk or a stage.
+    /// Returns the source's current state under this name. This method must not block on a disk or a stage.
     fn sample(&self, name: &str) -> Sample;
 
     /// Returns the directory with its files, if it has any.
@@ -23,21 +24,22 @@ pub(crate) trait Source: Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
     pub(super) status: PipelineStatus,
-    /// More about each stage, in the order of the status.
+    /// Details of each stage, in the same order as in the status.
     pub(super) stages: Vec<StageSample>,
     pub(super) limits: AlertLimits,
     /// Whether the `counts` of its stages are kept.
     pub(super) has_counts: bool,
-    /// Whether it is a served pipeline that is not open, so that only its name and state are known.
+    /// Whether the source is a served pipeline that isn't open. In that case, only its name and state are
+    /// known.
     pub(super) is_closed: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct StageSample {
     pub(super) reading: Reading,
-    /// What its supervisor knows. The stages of a `disruptor!` pipeline have none.
+    /// The status from the stage's supervisor. The stages of a `disruptor!` pipeline have no supervisor.
     pub(super) supervised: Option<Status>,
-    /// Where it sends events.
+    /// Where the stage sends events.
     pub(super) target: Option<String>,
 }
 
@@ -64,13 +66,14 @@ impl Source for Hosted {
                 lag: stage.lag,
                 waiting: stage.waiting,
                 latency: stage.latency.map(Duration::from_secs_f64),
-                // A stage whose thread has ended should still be working, unless all were stopped.
+                // A stage whose thread has exited is still expected to work, unless all stages were stopped.
                 is_paused: false,
                 ..Reading::from(&supervised)
             };
             StageSample { reading, supervised: Some(supervised), target }
         });
-        // A stage retries a short outage of its target several times, which is no reason for an alert.
+        // A stage retries several times during a short outage of its target, and these retries shouldn't
+        // raise an alert.
         let limits = AlertLimits::default().restarts(usize::MAX);
         Sample { stages: stages.collect(), limits, has_counts: true, ..Sample::new(status) }
     }

@@ -16,8 +16,8 @@ use crate::util::{lock, log};
 /// The time between two evaluations of the alerts. With very many pipelines it is longer: see [`IDLE_RATIO`].
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After an evaluation, the thread rests at least this many times as long as it took, or until the next point
-/// of the history is due.
+/// After an evaluation, the thread sleeps for at least this multiple of the evaluation's duration. It wakes
+/// earlier if the next history point is due.
 const IDLE_RATIO: u32 = 50;
 
 /// How often a clustered server checks for outages, so that it knows when each began.
@@ -25,7 +25,7 @@ const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The thread. It ends when this is dropped.
+/// The background thread. Dropping this value stops the thread.
 #[derive(Debug)]
 pub(crate) struct Watch {
     stop: Option<Sender<()>>,
@@ -34,7 +34,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn start(observer: Arc<Observer>) -> std::io::Result<Self> {
-        // The first scrape already has all metrics.
+        // Measure now, so that even the first scrape has all metrics.
         observer.measure_disk();
         observer.evaluate(&AlertOverrides::default());
         let (stop, stopped) = mpsc::channel();
@@ -94,7 +94,8 @@ impl Observer {
 
     fn measure_disk(&self) {
         let directories = self.sources().into_iter().filter_map(|(name, it)| Some((name, it.directory()?)));
-        // The sources are dropped before the disk is read: a pipeline that is deleted meanwhile can close.
+        // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
+        // close.
         let directories: Vec<_> = directories.collect();
         let used = directories.into_iter().map(|(name, directory)| (name, disk::used_bytes(&directory)));
         let measured =
@@ -110,12 +111,13 @@ impl Observer {
         }
     }
 
-    /// Lets the standbys know which dead letters an earlier version has settled here.
+    /// Replicates to the standbys the settlements of dead letters that an earlier version recorded on this
+    /// server.
     fn share_settled(&self) {
         let statuses = self.cluster.iter().flat_map(|cluster| cluster.statuses());
         let led = statuses.filter(|(_, status)| status.role == Role::Leader);
         for hosted in led.filter_map(|(name, _)| self.pipelines.get(&name)) {
-            // The file stays, and the next round tries again.
+            // On failure the file is kept, and the next round retries.
             let _ = hosted.settled.share_file();
         }
     }

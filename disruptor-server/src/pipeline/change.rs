@@ -1,4 +1,4 @@
-//! What a new definition means for the backlogs of the stages that ran before.
+//! Handles the backlogs of existing stages when a pipeline's definition changes.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
         }
         let backlog = format!("its backlog of {lag} events from sequence {position} on");
         if flow.graph.stage_named(name).is_none() {
-            // Retention would keep the events that this stage hasn't handled.
+            // Otherwise retention would keep the events that the removed stage hasn't handled.
             stream.remove_consumer(name)?;
             if lag > 0 {
                 log(format_args!("warning: the stage {pipeline}/{name} is removed with {backlog}"));

@@ -14,7 +14,7 @@ use super::{Pipeline, StageKinds};
 /// How often to check whether the stages are done.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long an example may take. A filter may never end.
+/// How long an example may take. A timeout is needed because a filter may loop forever.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of running an example.

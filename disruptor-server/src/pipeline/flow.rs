@@ -1,4 +1,4 @@
-//! The order of the stages: read from the flow, and checked as `disruptor!` checks it.
+//! Parses the order of the stages from the flow, and validates it with the same rules as `disruptor!`.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +79,8 @@ impl Flow {
         }
     }
 
-    /// Returns the names of all stages but the journal, each after those that it waits for.
+    /// Returns the names of all stages except the journal. Each stage comes after the stages that it waits
+    /// for.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.plan.order().iter().map(|stage| self.graph.name(*stage)).filter(|name| *name != JOURNAL)
     }
@@ -121,7 +122,7 @@ fn place_of(text: &str, name: &str) -> usize {
     names.filter(|known| known.value == name).map(|known| known.range.start).next().unwrap_or(0)
 }
 
-/// Finds names in the flow without a stage, and stages that aren't in the flow.
+/// Finds names in the flow that match no stage, and stages that are missing from the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let (mut problems, mut meant) = (Vec::new(), Vec::new());
     let in_flow = |name, message| Problem::new(message).at("/flow").offset(place_of(text, name));
@@ -211,7 +212,7 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     });
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_of).map(|stage| graph.name(stage)).collect();
     let help = match (finding.code, &names[..]) {
-        // The macro's other fix, listing the fields, isn't available here.
+        // For the macro, the hint also suggests listing the fields, but that fix isn't available here.
         (disruptor_topology::Code::Conflict, [first, second, ..]) => {
             format!("order them with `{first} -> {second}`")
         }

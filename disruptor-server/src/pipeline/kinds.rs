@@ -1,4 +1,4 @@
-//! What the definitions of pipelines can use.
+//! The stage kinds and resources that pipeline definitions can use.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use crate::inlet::Inlet;
 use crate::inputs::Sources;
 use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
 
-/// What the definitions of pipelines can use besides the built-in stages. Pipelines that are created with
-/// clones of the same value can publish to each other.
+/// The custom stages and resources that pipeline definitions can use, in addition to the built-in stages.
+/// Pipelines that are created with clones of the same value can publish to each other.
 #[derive(Clone, Debug, Default)]
 pub struct StageKinds {
     pub(super) stages: Environment,
@@ -46,7 +46,7 @@ impl StageKinds {
         kinds
     }
 
-    /// Returns a copy for another server, whose pipelines can't publish to this server's.
+    /// Returns a copy for another server. That server's pipelines can't publish to this server's pipelines.
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
@@ -65,7 +65,8 @@ impl StageKinds {
         self.stages.neighbours.relay.set(relay).expect("a server starts once");
     }
 
-    /// Returns access to a pipeline of this server, or says that there is none.
+    /// Returns a handle for publishing to a pipeline of this server, or an error if the pipeline doesn't
+    /// exist.
     pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
         self.stages.neighbours.inlet(name)
     }

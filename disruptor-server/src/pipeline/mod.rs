@@ -62,7 +62,8 @@ const DEFINITION: &str = "pipeline.json";
 /// The directory of a pipeline's stream.
 pub(crate) const STREAM: &str = "stream";
 
-/// The name of the note that records whether an operator has stopped the stages, and its value if so.
+/// The name of the note that records whether an operator has stopped the stages, and the note's value when
+/// they are stopped.
 const STAGES_NOTE: &str = "stages";
 const STOPPED: &[u8] = b"stopped";
 
@@ -80,7 +81,8 @@ pub struct Pipeline {
     stages: Stages,
     inputs: Inputs,
     turns: Turns,
-    /// Held while the stages and their note change, so that they agree.
+    /// Held while the stages are started or stopped and their note is updated, so that the note matches the
+    /// stages' state.
     switch: Mutex<()>,
     /// Lets other pipelines publish to this one.
     _membership: Membership,
@@ -119,7 +121,8 @@ impl Plan {
         }
     }
 
-    /// Returns the filters and maps before a stage, and the stage itself if it is one.
+    /// Returns the filters and maps upstream of a stage. With `with_itself`, the stage is included if it is a
+    /// filter or a map.
     fn view(&self, stage: &str, with_itself: bool) -> View {
         let names = self.flow.before(stage).chain(with_itself.then_some(stage));
         View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
@@ -131,7 +134,8 @@ impl Pipeline {
     /// start, unless they were stopped through the API of a server.
     ///
     /// # Errors
-    /// Returns every [`api::Problem`] of the definition, or the one that keeps the stream from opening.
+    /// Returns every [`api::Problem`] in the definition, or the problem that prevents the stream from
+    /// opening.
     pub fn new(
         directory: &Path,
         definition: api::Definition,
@@ -167,11 +171,12 @@ impl Pipeline {
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
-        // Done last, because a failed change is rolled back, and its stages must then resume where they were.
+        // Do this last. A failed change is rolled back, and the old stages must then resume from their
+        // previous positions.
         if let Some(before) = before.filter(|before| *before != definition) {
             change::apply(&stream, &before, &definition, &plan.flow).map_err(|error| failed(&error))?;
         }
-        // Examples bring their own events.
+        // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
         Ok(Self {
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
@@ -188,7 +193,7 @@ impl Pipeline {
         })
     }
 
-    /// Returns the options of the stream that such a pipeline has.
+    /// Returns the stream options for a pipeline with this definition.
     pub(crate) fn stream_options(
         definition: &api::Definition,
         kinds: &StageKinds,
@@ -196,13 +201,13 @@ impl Pipeline {
         Plan::new(definition, kinds).map(|plan| stream_options(definition, &plan.flow))
     }
 
-    /// Whether [`new`](Self::new) has left a pipeline in this directory.
+    /// Whether this directory contains a pipeline that [`new`](Self::new) created.
     #[must_use]
     pub fn exists(directory: &Path) -> bool {
         directory.join(DEFINITION).is_file()
     }
 
-    /// Opens the pipeline that [`new`](Self::new) has left in this directory.
+    /// Opens the pipeline that [`new`](Self::new) created in this directory.
     pub(crate) fn reopen(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
         Self::new(directory, read_definition(directory)?, kinds)
     }
@@ -240,8 +245,8 @@ impl Pipeline {
         [JOURNAL].into_iter().chain(self.plan.flow.names()).map(str::to_owned).collect()
     }
 
-    /// Reads all events, or only those that a stage has handled and passed on. In that case their data has
-    /// been transformed by the maps up to that stage.
+    /// Reads all events, or only the events that the stage `after` has handled and passed on. With `after`,
+    /// the data is transformed by the maps up to that stage.
     ///
     /// # Errors
     /// Returns [`Error::Unknown`] if there is no such stage.
@@ -281,8 +286,8 @@ impl Pipeline {
         })
     }
 
-    /// Takes the right to publish until the result is dropped. Returns `None` if only one request may publish
-    /// at a time, and another does.
+    /// Acquires the right to publish until the result is dropped. Returns `None` if the pipeline allows only
+    /// one publisher at a time and another request is publishing.
     #[must_use]
     pub fn turn(&self) -> Option<Turn> {
         self.turns.take()
@@ -294,7 +299,8 @@ impl Pipeline {
         let unavailable = self.stream.unavailable();
         let state = match &unavailable {
             Some(_) => api::PipelineState::Unavailable,
-            // If the stages never ran here, this is a standby or they were stopped earlier.
+            // If the stages never ran on this server, either the server is a standby or the stages were
+            // stopped earlier.
             None if self.stages.is_stopped().unwrap_or_else(|| self.is_stop_saved()) => {
                 api::PipelineState::Stopped
             }
@@ -321,19 +327,19 @@ impl Pipeline {
         topology::topology(&self.definition, &self.plan.flow)
     }
 
-    /// Starts the stages that don't run. [`new`](Self::new) has already done so.
+    /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
     pub fn start(&self) {
         self.inputs.start(&self.stream);
         self.stages.start(&self.stream);
     }
 
-    /// Stops all stages, and waits for them, for at most `limit`. Clients can still publish and read. Returns
-    /// the names of the stages that are still handling an event.
+    /// Stops all stages, and waits up to `limit` for them to finish. Clients can still publish and read.
+    /// Returns the names of the stages that are still handling an event.
     pub fn stop(&self, limit: Duration) -> Vec<String> {
         self.stages.stop(limit)
     }
 
-    /// Starts the inputs, and the stages unless an operator has stopped them.
+    /// Starts the inputs. Also starts the stages, unless an operator has stopped them.
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
         self.inputs.start(&self.stream);
@@ -352,8 +358,9 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. They
-    /// stop on this server even if the choice can't be saved, because they may be what is filling the disk.
+    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. The
+    /// stages stop on this server even if the choice can't be saved, because the stages may be what is
+    /// filling the disk.
     pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
         let _switch = lock(&self.switch);
         let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
@@ -361,12 +368,13 @@ impl Pipeline {
         saved.map(|()| busy)
     }
 
-    /// A note that can't be read counts as a stop: that shows as an alert, and a start replaces it.
+    /// If the note is unreadable, the stages are treated as stopped. This raises an alert, and starting the
+    /// stages overwrites the note.
     fn is_stop_saved(&self) -> bool {
         self.stream.note(STAGES_NOTE).map_or(true, |note| note.as_deref() == Some(STOPPED))
     }
 
-    /// Ends the inputs for good, before the stream is closed or another server takes it over.
+    /// Stops the inputs permanently, before the stream is closed or another server takes it over.
     pub(crate) fn stop_inputs(&self) {
         self.inputs.stop();
     }
@@ -380,7 +388,7 @@ impl Pipeline {
     }
 }
 
-/// Removes the directory of a pipeline that somebody has deleted, if it is there.
+/// Removes the directory of a deleted pipeline, if the directory exists.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
     let if_there = |result: std::io::Result<()>| match result {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -389,15 +397,15 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
     let removed = directory.with_extension("deleted");
     // A deletion may have been interrupted.
     let _ = fs::remove_dir_all(&removed);
-    // Without its definition, the directory is no longer a pipeline. Renaming it keeps threads that are still
-    // exiting from writing to a new pipeline with the old name.
+    // Once the definition file is removed, the directory is no longer a pipeline. The directory is then
+    // renamed, so that threads that are still exiting can't write to a new pipeline with the same name.
     let result = if_there(fs::remove_file(directory.join(DEFINITION)))
         .and_then(|()| if_there(fs::rename(directory, &removed)))
         .and_then(|()| if_there(fs::remove_dir_all(&removed)));
     result.map_err(|error| api::Problem::new(format!("cannot remove {}: {error}", directory.display())))
 }
 
-/// Tells the stages to end, but doesn't wait for them: one may be stuck.
+/// Tells the stages to stop, but doesn't wait for them, because a stage may be stuck.
 impl Drop for Pipeline {
     fn drop(&mut self) {
         self.stages.stop(Duration::ZERO);
@@ -453,6 +461,6 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
 }
 
 fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
-    // Only the owner may read its secrets.
+    // The definition contains secrets, so only the owner may read the file.
     files::replace_with_mode(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes(), 0o600)
 }

@@ -1,4 +1,5 @@
-//! The released functions that take or return frozen views. Each wraps one with the types of `disruptor-api`.
+//! The released functions that take or return frozen views. Each function wraps an equivalent that uses the
+//! types of `disruptor-api`.
 
 use std::path::Path;
 
@@ -20,10 +21,10 @@ impl Pipeline {
         Self::new(directory, definition.into(), kinds).map_err(list)
     }
 
-    /// Opens the pipeline that [`new`](Self::new) has left in this directory.
+    /// Opens the pipeline that [`new`](Self::new) created in this directory.
     ///
     /// # Errors
-    /// As [`new`](Self::new), and if there is no pipeline.
+    /// Fails for the same reasons as [`new`](Self::new), or if the directory contains no pipeline.
     pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         Self::reopen(directory, kinds).map_err(list)
     }
@@ -70,7 +71,7 @@ impl StageKinds {
 /// Runs all examples of a definition. Their pipelines are created in `directory`, which must be empty.
 ///
 /// # Errors
-/// Returns the [`Problem`]s of the definition, or those that keep the examples from running.
+/// Returns the [`Problem`]s in the definition, or the problems that prevent the examples from running.
 pub fn try_examples(
     definition: &Definition,
     kinds: &StageKinds,

@@ -1,4 +1,4 @@
-//! The threads of a pipeline's stages: starts, stops and describes them.
+//! Starts and stops the threads of a pipeline's stages, and reports their status.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -31,7 +31,7 @@ pub(super) struct Stages {
 struct Stage {
     name: String,
     kind: String,
-    /// The stages that it waits for directly.
+    /// The stages that this stage waits for directly.
     after: Vec<String>,
     recipe: Recipe,
     /// The filters and maps before the stage.
@@ -66,7 +66,7 @@ impl Stage {
             return;
         }
         *running = self.spawn(stream).unwrap_or_else(|error| {
-            // The status shows it, and the other stages run.
+            // The stage's status reports the failure, and the other stages keep running.
             let failed = Running::without_thread(&self.name, Some(stream.consumer(Start::Live).stopper()));
             failed.progress.set_error(error.to_string());
             failed
@@ -83,9 +83,10 @@ impl Stage {
             loop {
                 supervisor.run();
                 let mut running = lock(&shared);
-                // The stage may have been started again since it saw that it should stop.
+                // The stage may have been restarted after this thread saw the stop request.
                 if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || supervisor.has_ended() {
-                    // This frees the name for the next thread, also if dropping a custom stage panics.
+                    // Dropping the supervisor frees the stage's name for the next thread, even if a custom
+                    // stage panics when it is dropped.
                     let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
                     running.progress.set_state(AgentState::Stopped);
                     running.has_thread = false;
@@ -120,7 +121,7 @@ impl Stages {
             view: plan.view(name, false),
             running: Arc::new(Mutex::new(Running::without_thread(name, None))),
         };
-        // The cluster runs this one.
+        // The replication stage is run by the cluster, not here.
         let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
         Self { stages: plan.flow.names().filter(is_own).map(stage).collect() }
     }
@@ -129,7 +130,7 @@ impl Stages {
         self.stages.iter().for_each(|stage| stage.start(stream));
     }
 
-    /// Stops all stages, and returns the names of those that are busy after `limit`.
+    /// Stops all stages, and returns the names of the stages that are still busy after `limit`.
     pub(super) fn stop(&self, limit: Duration) -> Vec<String> {
         for stage in &self.stages {
             lock(&stage.running).stopper.iter().for_each(Stopper::stop);
@@ -144,7 +145,8 @@ impl Stages {
         }
     }
 
-    /// Whether there are stages, and all are told to stop. Returns `None` if they were never started.
+    /// Whether the pipeline has stages and all of them were told to stop. Returns `None` if the stages were
+    /// never started.
     pub(super) fn is_stopped(&self) -> Option<bool> {
         let mut is_stopped = !self.stages.is_empty();
         for stage in &self.stages {

@@ -1,5 +1,5 @@
-//! A stage as a task of the engine's supervisor: applies the upstream filters and maps, and calls its
-//! handler.
+//! Runs a stage as a task of the engine's supervisor. The task applies the upstream filters and maps, and
+//! then calls the stage's handler.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -68,7 +68,7 @@ impl Worker {
 
 impl Task for Worker {
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
-        // The old handler may hold what the new one needs.
+        // Drop the old handler first, because it may hold resources that the new handler needs.
         self.handler = None;
         Ok(self.handler.insert((self.recipe.make)()?).has_state())
     }
@@ -114,7 +114,7 @@ impl Task for Worker {
         let handler = self.handler.as_mut().expect(STARTED);
         let taken = span.in_scope(|| handler.take(&self.view.see(event)));
         if taken.is_err() && handler.has_state() {
-            // Its state may be half changed.
+            // Discard the handler, because its state may be partially updated.
             self.handler = None;
         } else if !span.is_disabled() {
             self.spans.push(span);
@@ -129,7 +129,8 @@ impl Task for Worker {
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let handler = self.handler.as_mut().expect(STARTED);
         let finished = handler.finish();
-        // A span ends at its last exit, and most of the work for an event is done in `finish`.
+        // A span's end time is the last time it was exited. Most of the work for an event happens in
+        // `finish`, so enter and exit each span once more.
         self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
         finished?;
         if let Some((published, events)) = self.batch {

@@ -1,4 +1,4 @@
-//! Keeps a second server out of a data directory, where it could delete the first one's pipelines.
+//! Locks a data directory against a second server, which could otherwise delete the first server's pipelines.
 
 use std::fs::{File, TryLockError};
 use std::io;

@@ -19,7 +19,7 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a request retries while the ring is full or its key is claimed.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The number of publishers that a pipeline keeps for later requests.
+/// The maximum number of idle publishers that a pipeline keeps for later requests.
 const MAX_IDLE_PUBLISHERS: usize = 64;
 
 /// A pipeline that clients can use.
@@ -32,7 +32,8 @@ pub(crate) struct Hosted {
     publishers: Mutex<Vec<Publisher>>,
     /// The hashes of the idempotency keys with a [`Claim`].
     claimed: Mutex<HashSet<u64>>,
-    /// The last result of [`time_of`](Self::time_of): the followers of a quiet pipeline all ask for the same.
+    /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
+    /// for the same event.
     last_time: Mutex<Option<(Sequence, SystemTime)>>,
 }
 
@@ -90,7 +91,8 @@ impl Hosted {
         }
     }
 
-    /// Waits until no other request publishes with this idempotency key, and keeps the others waiting.
+    /// Waits until no other request is publishing with this idempotency key. Other requests with the key then
+    /// wait until the claim is dropped.
     pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
         loop {
             {
@@ -113,7 +115,7 @@ impl Hosted {
         if let Some((_, time)) = lock(&self.last_time).filter(|(last, _)| *last == sequence) {
             return Some(time);
         }
-        // The newest segment has no index, so this may read all of it.
+        // The newest segment has no index, so this lookup may read the whole segment.
         let time = tokio::task::block_in_place(|| {
             let mut consumer = stream.consumer(Start::At(sequence));
             let event = consumer.try_next().ok()??;
@@ -124,8 +126,9 @@ impl Hosted {
     }
 }
 
-/// Exclusive use of an idempotency key in a pipeline. A request to several pipelines checks the key in all of
-/// them before it publishes to any, and no other request may take the key in between.
+/// Exclusive use of an idempotency key in a pipeline. A request to several pipelines checks the key in every
+/// pipeline before it publishes anything. No other request may use the key between the check and the
+/// publishing.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     hosted: &'a Hosted,

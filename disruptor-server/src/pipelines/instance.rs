@@ -5,7 +5,7 @@ use std::{fmt, fs, io};
 
 use disruptor_engine::files;
 
-/// The file in a local pipeline's directory that has its instance, as text.
+/// The file in a local pipeline's directory that stores the instance id as text.
 const FILE: &str = "instance";
 
 /// A random number that a pipeline gets when it is created.
@@ -17,8 +17,8 @@ pub(crate) enum Instance {
 }
 
 impl Instance {
-    /// Reads the instance of a local pipeline, or assigns one. The pipeline also works without one, for
-    /// example on a full disk.
+    /// Reads the instance id of a local pipeline, or assigns a new id. The pipeline also works without an id,
+    /// for example if the disk is full.
     pub(super) fn of_local(directory: &Path) -> Option<Self> {
         let path = directory.join(FILE);
         match fs::read_to_string(&path) {
@@ -41,7 +41,8 @@ impl Instance {
         }
     }
 
-    /// Whether these are certainly different pipelines. A local one can become replicated with its events.
+    /// Whether the two instances definitely belong to different pipelines. A local and a replicated instance
+    /// may be the same pipeline, because a local pipeline can be converted and keep its events.
     pub(crate) fn contradicts(self, other: Self) -> bool {
         self != other && std::mem::discriminant(&self) == std::mem::discriminant(&other)
     }

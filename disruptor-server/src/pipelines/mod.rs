@@ -35,9 +35,9 @@ fn needs_cluster() -> Problem {
 #[derive(Debug)]
 pub(crate) enum Created {
     New(Arc<Hosted>),
-    /// There was one with the same definition.
+    /// The pipeline already exists with the same definition.
     Known(Arc<Hosted>),
-    /// There is one with another definition.
+    /// The pipeline already exists with a different definition.
     Other(Arc<Hosted>),
 }
 
@@ -48,7 +48,7 @@ pub(crate) enum Refusal {
     Wrong(Vec<Problem>),
     /// Another pipeline has the name.
     Conflict(Problem),
-    /// The same request can work later.
+    /// The same request may succeed later.
     Later(Problem),
     /// NATS has no room for the pipeline.
     NoRoom(Problem),
@@ -75,7 +75,7 @@ impl From<Vec<Problem>> for Refusal {
     }
 }
 
-/// The file in a replicated pipeline's directory that has its entry in the cluster's list.
+/// The file in a replicated pipeline's directory that stores the pipeline's entry from the cluster's list.
 pub(crate) const RECORD: &str = "declaration.json";
 
 /// Whether the directory belongs to a replicated pipeline.
@@ -88,7 +88,7 @@ pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
     name.split_once(".aside-").map(|(pipeline, _)| pipeline)
 }
 
-/// Manages the replicated pipelines: every change of one goes through the cluster.
+/// Manages the replicated pipelines. Every change to a replicated pipeline goes through the cluster.
 pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
     fn has(&self, name: &str) -> bool;
@@ -97,7 +97,7 @@ pub(crate) trait Replicated: Send + Sync {
     fn delete(&self, name: &str) -> Result<bool, Refusal>;
 }
 
-/// All pipelines of a server. Each has a directory with its name.
+/// All pipelines of a server. Each pipeline has a directory with the same name.
 #[derive(Debug)]
 pub(crate) struct Pipelines {
     directory: PathBuf,
@@ -116,7 +116,7 @@ impl Pipelines {
     /// Opens all pipelines in this directory. If one can't be opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         match fs::create_dir_all(directory) {
-            // It is a broken symlink; the next step reports the error.
+            // The path is a broken symlink. The next step reports the error.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
@@ -163,7 +163,7 @@ impl Pipelines {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets what the stages of pipelines that are created from now on can use.
+    /// Sets the stage kinds and permissions for pipelines that are created after this call.
     pub(crate) fn set_kinds(&self, kinds: StageKinds) {
         *self.kinds.write().unwrap_or_else(PoisonError::into_inner) = kinds;
     }
@@ -185,7 +185,7 @@ impl Pipelines {
         lock(&self.failed).clone()
     }
 
-    /// Keeps others from creating, changing and deleting pipelines.
+    /// Takes the lock that prevents other threads from creating, changing or deleting pipelines.
     pub(crate) fn lock_changes(&self) -> MutexGuard<'_, ()> {
         lock(&self.changes)
     }
@@ -200,11 +200,12 @@ impl Pipelines {
             let is_same = *known.pipeline.spec() == definition;
             return Ok(if is_same { Created::Known(known) } else { Created::Other(known) });
         }
-        // Validate first: that also rejects names that would escape the directory.
+        // Validate first, because validation also rejects names that would escape the directory.
         let (kinds, name) = (self.kinds(), definition.name.clone());
         Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&name);
-        // Opened as a local pipeline, a replica would take events that the others never get.
+        // If a replica were opened as a local pipeline, it would accept events that the other replicas never
+        // receive.
         if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has(&name)) {
             let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
             return Err(Refusal::Conflict(problem.help("choose another name")));
@@ -213,7 +214,8 @@ impl Pipelines {
             let is_new = !directory.exists();
             let created = Pipeline::new(&directory, definition, &kinds);
             if created.is_err() && is_new {
-                // It has no events, and the first error says more than this one would.
+                // The new pipeline has no events yet. Ignore a cleanup error, because the original error is
+                // more informative.
                 let _ = remove_directory(&directory);
             }
             return Ok(Created::New(self.add(created?)));
@@ -224,7 +226,7 @@ impl Pipelines {
         Ok(if is_same { Created::Known(known) } else { Created::Other(known) })
     }
 
-    /// Changes a pipeline's definition. Its stages get `limit` to finish their current event.
+    /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
     pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
         if definition.is_replicated() {
             return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, limit);
@@ -243,13 +245,14 @@ impl Pipelines {
         Pipeline::validate(&definition, &self.kinds())?;
         self.close_local(known, limit)?;
         self.reopen_local(&definition).map_err(|problems| {
-            // Clients get the reason if this fails, too.
+            // If reopening the old definition also fails, the reason is reported to clients.
             let _ = self.reopen_local(&old);
             problems.into()
         })
     }
 
-    /// Closes a local pipeline whose definition changes. The caller has [locked](Self::lock_changes).
+    /// Closes a local pipeline whose definition is changing. The caller holds the [change
+    /// lock](Self::lock_changes).
     pub(crate) fn close_local(&self, known: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
         let busy = known.pipeline.stop(limit);
         if !busy.is_empty() {
@@ -258,7 +261,7 @@ impl Pipelines {
             let help = "try again, or delete the pipeline if a stage is stuck";
             return Err(Refusal::Later(Problem::new(text).help(help)));
         }
-        // Requests get this reason, and retry.
+        // In the meantime, requests fail with this reason, and clients retry.
         let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
@@ -274,7 +277,7 @@ impl Pipelines {
         loop {
             match Pipeline::new(&directory, definition.clone(), &self.kinds()) {
                 Ok(pipeline) => return Ok(self.add(pipeline)),
-                // The journal is closed on a thread of its own.
+                // Retry, because the old journal is closed asynchronously on its own thread.
                 Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
                 Err(problems) => {
                     self.fail(&definition.name, problems.clone());
@@ -297,7 +300,7 @@ impl Pipelines {
         hosted
     }
 
-    /// Deletes a pipeline with its events. Returns false if there is none.
+    /// Deletes a pipeline and its events. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
         let one_at_a_time = self.lock_changes();
         if let Some(cluster) = self.cluster().filter(|cluster| cluster.has(name)) {
@@ -311,14 +314,15 @@ impl Pipelines {
                 hosted.drop_publishers();
                 hosted.pipeline.remove().map_err(Refusal::Failed)?;
             }
-            // The failures only list names found in the directory, so this path can't escape it.
+            // Failures are recorded only for names found in the data directory, so this path can't escape the
+            // directory.
             None if self.failure(name).is_some() => self.remove(name)?,
             None => return Ok(false),
         }
         Ok(true)
     }
 
-    /// Tells the pipelines to which cluster the server belongs.
+    /// Sets the cluster to which the server belongs.
     pub(crate) fn join(&self, cluster: Weak<dyn Replicated>) {
         self.cluster.set(cluster).expect("a server starts once");
     }
@@ -377,7 +381,7 @@ impl Pipelines {
         lock(&self.failed).remove(name);
     }
 
-    /// Removes the directory of a pipeline that isn't open, and that somebody has deleted.
+    /// Removes the directory of a deleted pipeline that isn't open.
     pub(crate) fn remove(&self, name: &str) -> Result<(), Refusal> {
         remove_directory(&self.directory.join(name)).map_err(Refusal::Failed)?;
         self.forget(name);

@@ -20,7 +20,7 @@ pub struct Allowed {
     /// `127.0.0.1:9000` or `10.0.0.0/8`. If the list is empty, they may call none. If a name resolves to a
     /// private address, that address must be listed too.
     pub targets: Vec<String>,
-    /// The directories in which `file` stages may write, in addition to the pipeline's own directory.
+    /// The directories in which `file` stages may write, besides that of the pipeline.
     pub directories: Vec<PathBuf>,
     /// PEM files with CA certificates, such as your company's, that `http` and `nats` stages trust in
     /// addition to Mozilla's list.

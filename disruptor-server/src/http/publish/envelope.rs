@@ -1,4 +1,4 @@
-//! The envelope fields that a request gives its events, and publishing them to the ring.
+//! Sets the envelope fields from a request on its events, and publishes the events to the ring.
 
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
@@ -37,7 +37,7 @@ struct RequestKey {
     end: Next,
 }
 
-/// Events that are in the ring: the receipt of the last one, and their number.
+/// Events that were published to the ring, as the receipt of the last event and the event count.
 pub(super) type Sent = (Receipt, u64);
 
 fn invalid(detail: impl Into<String>) -> Failure {
@@ -56,7 +56,7 @@ impl RequestKey {
         if keys.any(|other| other != key) {
             return Err(invalid("the request has several Idempotency-Keys").help("send one"));
         }
-        // The draft standard puts the key in quotes, and most clients don't.
+        // The draft standard puts the key in quotes, but most clients omit them.
         let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
         let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
         if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -85,7 +85,8 @@ impl RequestKey {
         parse().map(Some).ok_or_else(|| invalid(detail))
     }
 
-    /// Returns the key for `events` that come after `before` others in the request.
+    /// Returns the idempotency key for a run of `events` events. `before` is the number of earlier events in
+    /// the request.
     fn cover(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, Failure> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
@@ -130,8 +131,8 @@ impl Envelope {
         })
     }
 
-    /// Rejects the last events of a request, which follow `before` others, if the idempotency key was used
-    /// for different events.
+    /// Rejects the last events of a request if the idempotency key was already used for different events.
+    /// `before` is the number of earlier events in the request.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), Failure> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part));
@@ -139,8 +140,8 @@ impl Envelope {
     }
 
     /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. `before` is the number of
-    /// earlier events in the request. `next` says what follows; `None` means the end of the request. The
-    /// caller holds the [claim](Self::claim).
+    /// earlier events in the request. `next` describes what follows these events, and is `None` at the end of
+    /// the request. The caller holds the [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,

@@ -125,10 +125,11 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The events of a request that are committed.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
-    /// The sequence of the last one.
+    /// The sequence of the last committed event.
     sequence: i64,
     events: u64,
-    /// Whether this request stored any of them, rather than an earlier request with the same key.
+    /// Whether this request stored any of the events. If not, an earlier request with the same key stored
+    /// them all.
     has_new: bool,
 }
 
@@ -142,9 +143,9 @@ impl Progress {
         build!(Published { sequence, events, duplicate: !has_new })
     }
 
-    /// Adds to a failure the number of events that were stored despite it.
+    /// Records in a failure how many events were stored despite the failure.
     fn fail(self, failure: Failure) -> Failure {
-        // The events that matched before a key was rejected belong to the other request.
+        // If the key was rejected, any events that matched up to that point were stored by the other request.
         let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
         if is_refused { failure } else { failure.stored_before(self.events) }
     }
@@ -172,7 +173,7 @@ enum Media {
     Lines,
     /// The content type that curl sends by default, whatever the body is.
     Unknown,
-    /// One event with any bytes.
+    /// A single event with arbitrary bytes.
     Bytes,
 }
 
@@ -242,15 +243,15 @@ pub(super) async fn publish(
     publish_to(&app, &pipeline, query, &headers, body).await
 }
 
-/// Returns the pipeline to which a request with this target publishes, unless the target has anything
-/// unusual.
+/// Returns the pipeline name from the target of a publish request, or `None` if the target isn't in the plain
+/// format.
 pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
     (is_plain && !name.is_empty()).then_some(name)
 }
 
-/// Publishes what a request sends.
+/// Publishes the events in a request's body.
 pub(super) async fn publish_to(
     app: &App,
     pipeline: &str,
@@ -336,7 +337,8 @@ async fn store(
     Ok(published)
 }
 
-/// Takes the right to publish. If the pipeline has a single producer, another request may hold it.
+/// Acquires the right to publish. If the pipeline has a single producer, another request may already hold
+/// that right.
 fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
@@ -347,7 +349,7 @@ fn take_turn(hosted: &Hosted) -> Result<Turn, Failure> {
     })
 }
 
-/// Rejects the name of a stage that the pipeline doesn't have.
+/// Returns an error if the pipeline has no stage with this name.
 pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), Failure> {
     let names = hosted.pipeline.stage_names();
     if names.iter().any(|name| name == stage) {
@@ -368,8 +370,8 @@ async fn read_all(mut body: Body, limits: &Limits) -> Result<Bytes, Failure> {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
         Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help))
     };
-    // Many clients send the whole body before they read the response, so reject early only if it is far over
-    // the limit.
+    // Many clients send the whole body before they read the response, so reject the request early only if the
+    // body is far over the limit.
     check(body.size_hint().lower() / 2)?;
     let (mut first, mut whole) = (Bytes::new(), Vec::new());
     while let Some(part) = stream::next_part(&mut body, limits.pause.0).await? {

@@ -72,7 +72,7 @@ pub(in crate::http) async fn publish_to_several(
         elsewhere.extend(leader.map(|leader| (pipeline.clone(), leader, text)));
         here.extend(hosted.map(|hosted| (pipeline, hosted, events)));
     }
-    // No pipeline gets an event unless all accept the key.
+    // Publish nothing unless every pipeline accepts the idempotency key.
     if envelope.has_key() && here.len() + elsewhere.len() > 1 {
         for (pipeline, leader, text) in &elsewhere {
             let mut request = request(pipeline, &headers, text.clone());
@@ -83,8 +83,8 @@ pub(in crate::http) async fn publish_to_several(
             }
         }
     }
-    // Claims are taken in the order of the names, and none is held while another server is called, so that no
-    // two requests wait for each other.
+    // To avoid deadlocks between requests, claims are taken in name order, and no claim is held during a call
+    // to another server.
     let mut claims = Vec::new();
     for (_, hosted, events) in &here {
         claims.push(envelope.claim(hosted).await);
@@ -128,8 +128,8 @@ impl<'a> Visitor<'a> for ByPipeline {
     }
 }
 
-/// Returns the request for one pipeline. Its events get the same ids as here, so a retry may go to any
-/// server.
+/// Builds the request for one pipeline. The events get the same ids as they would on this server, so a retry
+/// may go to any server.
 fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> {
     let request = Request::post(format!("/api/v1/disruptor/{pipeline}/events")).body(events.into());
     let mut request = request.expect("the name is that of a pipeline");

@@ -20,21 +20,23 @@ use crate::http::headers::UNBUFFERED;
 use crate::http::problem::{Failure, json};
 use crate::pipelines::Hosted;
 
-/// The number of parts that may wait for the disk. The ring limits their events.
+/// The maximum number of chunks that may be waiting to become durable. The ring's capacity limits the number
+/// of events in them.
 const MAX_WAITING_PARTS: usize = 256;
 
 /// The read timeout of an NDJSON stream: a year, so effectively none.
 const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How long lines with an idempotency key are held to see what follows them, unless the client is waiting for
-/// their ack. The last event of a request is stored with a mark that says so.
+/// How long lines with an idempotency key are held back to see whether more lines follow. The delay is needed
+/// because a request's last event is stored with an end marker. Lines aren't held back if the client is
+/// waiting for their ack.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// A request's progress, and its result once it has ended.
 type State = (Progress, Option<Result<(), Failure>>);
 
-/// Publishes all lines. If `acknowledges`, the response has a line whenever events have become durable.
-/// Otherwise it comes at the end, and its status says whether all events were published.
+/// Publishes all lines. If `acknowledges` is set, the response streams a line whenever events become durable.
+/// Otherwise the response is sent at the end, and its status shows whether all events were published.
 pub(super) async fn publish_lines(
     hosted: Arc<Hosted>,
     envelope: Envelope,
@@ -55,8 +57,8 @@ pub(super) async fn publish_lines(
         return result(&state.borrow()).map(|progress| json(StatusCode::OK, &progress.to_published()));
     }
     tokio::spawn(work);
-    // The status reports whether the first events were published. A request that is rejected for its key may
-    // begin with duplicates, which are acknowledged first.
+    // The response status reports whether the first events were published. A request whose idempotency key is
+    // rejected may begin with duplicates, and those duplicates are acknowledged first.
     let _ = state.wait_for(|(progress, end)| progress.events > 0 || end.is_some()).await;
     let first = state.borrow().clone();
     if !first.0.has_new {
@@ -117,9 +119,9 @@ struct Intake<'a> {
     envelope: &'a Envelope,
     receipts: mpsc::Sender<Sent>,
     published: u64,
-    /// Events with an idempotency key that are held until it is known what follows them.
+    /// Events with an idempotency key that are held back until the server knows whether more events follow.
     held: Option<Events>,
-    /// The last events, if they were published before it was known what follows them.
+    /// The most recent events, if they were published before the server knew whether more events follow.
     unclosed: Option<Events>,
 }
 
@@ -130,7 +132,7 @@ impl Intake<'_> {
         }
         self.flush(None).await?;
         let Some(events) = self.unclosed.take() else { return Ok(()) };
-        // They are stored, but the request may be shorter than an earlier one with its key.
+        // The events are stored, but this request may be shorter than an earlier request with the same key.
         self.envelope.check(self.hosted, &events, self.published - events.len() as u64)
     }
 
@@ -182,7 +184,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Publishes the held events. `next` says what follows; `None` means the end of the request.
+    /// Publishes the held events. `next` describes what follows them, and is `None` at the end of the
+    /// request.
     async fn flush(&mut self, next: Option<Next>) -> Result<(), Failure> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let (max_events, mut sent) = (self.hosted.pipeline.stream().ring_size() / 4, Vec::new());
@@ -194,7 +197,7 @@ impl Intake<'_> {
         drop(claim);
         for sent in sent {
             self.published += sent.1;
-            // Without a receiver, the request has already failed.
+            // If the receiver is gone, the request has already failed.
             let _ = self.receipts.send(sent).await;
         }
         self.unclosed = (next == Some(Next::Unknown)).then_some(events);

@@ -1,4 +1,4 @@
-//! Reading events, also live.
+//! Reading stored events, and following new events live.
 
 mod reading;
 mod resume;
@@ -143,7 +143,7 @@ pub(super) async fn read(
         return Err(ConsumeError::Gone { wanted, first }.into());
     }
     let consumer = hosted.pipeline.reader(query.after.as_deref(), start)?;
-    // Browsers reconnect when server-sent events end, so these follow by default.
+    // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default.
     let follows = query.follow.unwrap_or(frame != Frame::Lines);
     let before = wanted - 1;
     let writer = Writer::new(frame, query.bare.unwrap_or(false));
@@ -162,11 +162,13 @@ pub(super) async fn read(
         resume.time = resume.time.or_else(|| hosted.time_of(before));
     }
     let (media, body) = if frame == Frame::ServerSent {
-        // The id of an event that doesn't exist yet would look as if it came from another pipeline.
+        // Don't send the id of an event that doesn't exist yet, because on resuming it would seem to come
+        // from another pipeline.
         let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
         ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
     } else {
-        // JSON may begin with a space, while an empty line isn't JSON.
+        // A space is safe to send, because JSON may begin with whitespace. An empty line wouldn't be valid
+        // JSON.
         ("application/x-ndjson", body(reading, frame, None, takes_heartbeats(&headers).then_some(" ")))
     };
     let headers = [
@@ -184,7 +186,7 @@ fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {
         None => Start::First,
         Some("live") => Start::At(stream.committed()),
         Some(from) => match from.parse::<Sequence>() {
-            // The last events, or all that are left if there are fewer.
+            // Start that many events before the end, or at the oldest retained event if there are fewer.
             Ok(from) if from < 0 => {
                 Start::At(stream.committed().saturating_add(from).max(stream.first_sequence()?))
             }
@@ -197,14 +199,15 @@ fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {
     })
 }
 
-/// Releases of the Rust client that don't ask for NDJSON explicitly can't handle heartbeats before an event.
-/// They reconnect when a connection is idle.
+/// Releases of the Rust client that don't request NDJSON explicitly can't handle a heartbeat before an event.
+/// Those releases reconnect when a connection is idle.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
     !agent.starts_with(b"disruptor-client/") || accepts(headers, "ndjson")
 }
 
-/// Returns the body of a response. An error is its last line, because the status has been sent by then.
+/// Returns the body of a response. An error is reported as the body's last line, because the status has
+/// already been sent.
 fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Option<&'static str>) -> Body {
     let parts = stream::unfold(Some(reading), move |reading| async move {
         let mut reading = reading?;

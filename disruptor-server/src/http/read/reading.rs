@@ -15,7 +15,8 @@ use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::{Deletion, Hosted, Instance};
 
-/// The maximum silence on a connection. Proxies close idle connections; nginx does so after a minute.
+/// The maximum time that a connection stays silent. Proxies close idle connections, nginx for example after a
+/// minute.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// What a reader gets next.
@@ -31,14 +32,14 @@ pub(super) enum End {
     /// All events that were asked for are sent.
     Complete,
     Stopping,
-    /// The pipeline gets another definition or another leader. The reader can resume.
+    /// The pipeline's definition or leader is changing. The reader can resume.
     Closed,
     /// Retention or a deletion has removed the next event.
     Gone(Failure),
     Failed(Failure),
 }
 
-/// A client that reads events. It keeps nothing on the server after its connection has ended.
+/// A client that reads events. The server keeps no state for the client after the connection closes.
 #[derive(Debug)]
 pub(super) struct Reading {
     consumer: Reader,
@@ -50,12 +51,12 @@ pub(super) struct Reading {
     left: u64,
     /// The last event that was written as a server-sent event.
     last: Option<(Sequence, SystemTime)>,
-    /// The end, which is delivered after the events in the buffer.
+    /// Why reading ended. This is delivered after the buffered events.
     end: Option<End>,
     stops: watch::Receiver<bool>,
     instance: Option<Instance>,
     deletion: Deletion,
-    /// Ticks twice in a [`HEARTBEAT`], so that no timer is set for each event.
+    /// Ticks twice per [`HEARTBEAT`], which avoids setting a timer for each event.
     ticks: Interval,
     has_sent_since_tick: bool,
 }
@@ -168,7 +169,8 @@ impl Reading {
         }
         match error {
             None => End::Closed,
-            // Only a follower may end without an error: other readers would assume that they have all events.
+            // Only a follower's response may end without an error. Any other reader would wrongly assume that
+            // it had received all events.
             Some(ConsumeError::Closed { .. }) if self.until.is_none() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),
@@ -176,8 +178,8 @@ impl Reading {
     }
 }
 
-/// Returns an SSE block that only sets the id with which a browser reconnects. It isn't a message, so the id
-/// of each message remains its sequence.
+/// Returns an SSE block that only sets the id with which a browser reconnects. The block isn't a message, so
+/// the id of each message is still the event's sequence.
 pub(super) fn id_block(last: LastEvent) -> String {
     format!("id: {last}\n\n")
 }

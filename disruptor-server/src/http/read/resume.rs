@@ -1,8 +1,9 @@
-//! Where a reader resumes, and whether the pipeline is still the one that it was reading.
+//! Determines where a reader resumes, and checks that the pipeline wasn't replaced in the meantime.
 //!
-//! A pipeline that is deleted and created again counts from 0 again. So a reader names its last event by
-//! sequence and time, which are the same on every replica and through every change of the definition. The
-//! server adds the pipeline's [`Instance`], because routed events keep their time in any pipeline.
+//! A pipeline that is deleted and recreated restarts at sequence 0. A reader therefore identifies its last
+//! event by both sequence and time. These two values are the same on every replica, and survive changes to
+//! the definition. The server also adds the pipeline's [`Instance`], because a routed event has the same time
+//! in every pipeline.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,8 +20,9 @@ use crate::http::headers::LAST_EVENT_ID;
 use crate::http::problem::Failure;
 use crate::pipelines::{Hosted, Instance};
 
-/// The last event that a reader has: `41@2026-12-20T21:39:00.123456789Z`, or `41` if its time isn't known.
-/// Before the first event, it is `-1`. `~` and the instance may follow the time.
+/// The last event that a reader has received: `41@2026-12-20T21:39:00.123456789Z`, or `41` if the event's
+/// time isn't known. Before the first event, the value is `-1`. The time may be followed by `~` and the
+/// instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastEvent {
     pub(super) sequence: Sequence,
@@ -80,7 +82,7 @@ impl LastEvent {
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
         } else if let Some(leader) = Leader::find(app, name, headers).await? {
-            // This replica may simply lag behind the one that the reader was using.
+            // This replica may simply lag behind the replica that the reader used before.
             let request =
                 Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
             let mut request = request.expect("the name is that of a pipeline");

@@ -20,7 +20,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
     let (mut sender, mut receiver) = socket.split();
     let mut stops = reading.stops();
-    // Receiving answers pings, and notices when the client has gone.
+    // Keep receiving, so that pings are answered and a disconnect is detected.
     let mut receive = pin!(async { while let Some(Ok(_)) = receiver.next().await {} });
     let end = tokio::select! {
         end = send(&mut sender, &mut reading) => end,
@@ -50,7 +50,7 @@ pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
 /// Returns why reading has ended, or `None` if the connection is broken.
 async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
     loop {
-        // Each event is a separate message. Those that are already available are flushed together.
+        // Each event is a separate message. Events that are already available are flushed together.
         let step = match reading.try_next(1) {
             Some(step) => step,
             None => {

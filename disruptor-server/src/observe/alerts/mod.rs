@@ -1,4 +1,4 @@
-//! Finds what is wrong, since when, and what to do about it.
+//! Computes alerts. An alert reports a problem, when it began, and how to fix it.
 
 mod rules;
 mod stages;
@@ -18,20 +18,20 @@ use crate::letters::OpenLetters;
 use rules::Finding;
 use stages::Stage;
 
-/// How long skipped events are reported: longer than the interval of a usual monitoring check.
+/// How long skipped events are reported. This is longer than the interval of a typical monitoring check.
 const LOSS_WINDOW: Duration = Duration::from_secs(600);
 
-/// What the server knows at a moment.
+/// A snapshot of the server's state.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     pub(super) samples: Vec<Sample>,
     pub(super) outages: Outages,
     pub(super) letters: BTreeMap<String, OpenLetters>,
     pub(super) space: Option<Space>,
-    /// The pipelines that another server leads. Their stages run there, and have their alerts there.
+    /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
     pub(super) standbys: BTreeSet<String>,
-    /// Problems that don't stop events from being accepted, each with its pipeline unless it is about the
-    /// cluster.
+    /// Problems that don't prevent publishing. Each problem comes with its pipeline, or with `None` if it
+    /// concerns the cluster.
     pub(super) warnings: Vec<(Option<String>, String)>,
     /// The replicas that were moved aside, with their pipelines.
     pub(super) moved_aside: Vec<(String, PathBuf)>,
@@ -48,17 +48,17 @@ type Identity = (AlertKind, Option<String>, Option<String>, Option<String>);
 #[derive(Debug, Default)]
 pub(super) struct Alerts {
     first_seen: HashMap<Identity, SystemTime>,
-    /// By pipeline and stage, for the stages that should be working here.
+    /// One tracker for each stage that should be running on this server, keyed by pipeline and stage.
     trackers: HashMap<(String, String), Tracker>,
     /// By kind, pipeline, and input or stage.
     losses: HashMap<(AlertKind, String, String), Losses>,
 }
 
-/// A counter of skipped events. Unlike dead letters, they can't be settled.
+/// A counter of skipped events. Unlike dead letters, skipped events can't be settled.
 #[derive(Clone, Copy, Debug, Default)]
 struct Losses {
     total: u64,
-    /// How many of them the current alert is about.
+    /// The number of skipped events that the current alert covers.
     recent: u64,
     last: Option<Instant>,
 }
@@ -74,7 +74,7 @@ impl Losses {
 }
 
 impl Alerts {
-    /// Takes a new observation, and returns what is wrong, the worst first.
+    /// Processes a new observation, and returns the alerts, most severe first.
     pub(super) fn update(&mut self, observed: &Observed, instant: Instant, now: SystemTime) -> Vec<Alert> {
         let (mut trackers, losses) = (std::mem::take(&mut self.trackers), std::mem::take(&mut self.losses));
         for sample @ Sample { status, .. } in &observed.samples {
@@ -222,7 +222,7 @@ mod tests {
         Observed { samples: vec![sample], ..Observed::default() }
     }
 
-    /// Returns the only alert's kind, level and beginning.
+    /// Returns the kind, level and start time of the only alert.
     fn only(alerts: &[Alert]) -> (AlertKind, AlertLevel, &str) {
         let [alert] = alerts else { panic!("{alerts:?}") };
         (alert.kind, alert.level, &alert.since)

@@ -13,12 +13,12 @@ use crate::letters::OpenLetters;
 use crate::observe::disk::Space;
 use crate::observe::outages::{CLUSTER, Cause, Outage};
 
-/// What a rule has found: an alert that lacks its time.
+/// A problem that a rule has found. It becomes an alert once it has a start time.
 pub(super) struct Finding {
     pub(super) alert: Alert,
     /// When the condition began, if the rule knows. The default is when it was first seen.
     pub(super) since: Option<SystemTime>,
-    /// Tells findings about the same subject apart.
+    /// Distinguishes different findings about the same subject.
     key: Option<String>,
 }
 
@@ -47,7 +47,7 @@ impl Finding {
     }
 }
 
-/// The disk is nearly full if less than a twentieth is free, but 10 GiB are always enough.
+/// The disk counts as nearly full if less than 5 % is free, unless at least 10 GiB are free.
 pub(super) fn disk(space: Space) -> Option<Finding> {
     let enough = (space.size / 20).min(10 << 30);
     let level = if space.free < enough / 10 { Critical } else { Warning };
@@ -80,7 +80,8 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Finding {
     if name == CLUSTER { finding } else { finding.of(name) }
 }
 
-/// Reports a source that is stopped, and an embedded one that takes no events. Served ones have outages.
+/// Reports a stopped source, or an embedded source that accepts no events. A served pipeline that accepts no
+/// events is reported as an outage instead.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
     let (level, kind, text, help) = match (status.state, status.source.is_served()) {
         (PipelineState::Stopped, true) => (

@@ -1,4 +1,5 @@
-//! The alerts about stages and agents. The engine's rules decide what is wrong; this puts it into words.
+//! The alerts about stages and agents. The engine's rules detect the problems, and this module writes the
+//! messages.
 
 use std::time::SystemTime;
 
@@ -15,7 +16,7 @@ pub(super) struct Stage<'a> {
     pub(super) status: &'a StageStatus,
     pub(super) details: &'a StageSample,
     pub(super) tracker: &'a Tracker,
-    /// The events that it has recently given up on, if it is embedded.
+    /// The number of events that the stage has recently dead-lettered, if the stage is embedded.
     pub(super) dead: u64,
 }
 
@@ -28,7 +29,7 @@ impl Stage<'_> {
 
     fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
-        // A served stage may retry a whole batch, and an agent may be anywhere in one.
+        // A served stage may retry a whole batch, and an agent may be at any position within its batch.
         let event = self.details.reading.current.filter(|_| !self.source.is_served()).unwrap_or(*position);
         let (kind, text, help) = match violation.reason {
             AlertReason::Halted => (
@@ -90,7 +91,7 @@ impl Stage<'_> {
         Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
     }
 
-    /// Reports an embedded source's state and dead letters, which other rules cover for a served pipeline.
+    /// Reports an embedded source's state and dead letters. For a served pipeline, other rules report these.
     fn embedded(&self) -> Option<Finding> {
         let (name, dead) = (&self.status.name, self.dead);
         let warning = |kind, text, help: &str| Finding::new(AlertLevel::Warning, kind, text, help);

@@ -1,4 +1,5 @@
-//! What the pipelines did in the last day: a small number of points for each stage, in memory and in a file.
+//! The history of the pipelines over the last day. Each stage has a small number of points, which are kept in
+//! memory and in a file.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -23,7 +24,7 @@ use series::{Point, Series, rounded};
 const STEP: u64 = 10;
 /// The number of points of the last hour.
 const HOUR: u64 = 360;
-/// The number of those points that become one point of the last day.
+/// The number of points from the hourly series that are merged into one point of the daily series.
 const MERGED: u64 = 12;
 /// The number of points of the last day.
 const DAY: u64 = 720;
@@ -41,7 +42,7 @@ pub(crate) struct History {
 /// The points of a pipeline.
 #[derive(Debug, Default)]
 struct Tracks {
-    /// Publishing.
+    /// The points for publishing.
     published: Track,
     stages: BTreeMap<String, Track>,
 }
@@ -53,7 +54,7 @@ struct Track {
     day: Series,
     /// The events and failures at the last sample.
     last: Option<(u64, u64)>,
-    /// The latencies up to then.
+    /// The latency histogram at the last sample.
     latencies: Option<LatencyHistogram>,
 }
 
@@ -73,7 +74,7 @@ impl Track {
         self.last = Some((events, failures));
         let point = last.map(|(before, failed)| Point {
             rate: rounded(events.saturating_sub(before) as f64 / seconds),
-            // After a restart of the stages, they count from 0.
+            // The counters restart from 0 when the stages restart.
             failed: failures.checked_sub(failed).unwrap_or(failures) as f32,
             ..point
         });
@@ -94,8 +95,8 @@ impl History {
         Duration::from_secs((now.as_secs() / STEP + 1) * STEP) - now
     }
 
-    /// Adds a point for each source, and forgets those that are gone. `elapsed` is the time since the last
-    /// call.
+    /// Adds a point for each source, and drops the sources that no longer exist. `elapsed` is the time since
+    /// the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
         let (step, seconds) = (Self::step(now), elapsed.as_secs_f64().max(0.001));
         let is_first = !std::mem::replace(&mut self.has_looked, true);
@@ -103,7 +104,8 @@ impl History {
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         for sample @ Sample { status, .. } in samples.iter().filter(|sample| !sample.is_closed) {
-            // A new served pipeline starts from zero. An embedded one may have been running for a long time.
+            // A new served pipeline starts counting from zero, but an embedded source may have been running
+            // for a long time.
             let is_first = is_first || !status.source.is_served();
             let tracks = self.pipelines.entry(status.name.clone()).or_default();
             tracks.published.look(step, seconds, status.events, 0, Point::default(), is_first);
@@ -140,7 +142,8 @@ mod tests {
         Sample { stages: vec![Default::default()], ..Sample::new(status) }
     }
 
-    /// Samples every 10 seconds, while 1,000 events arrive and 900 are handled each time.
+    /// Builds a history with a sample every 10 seconds. Between samples, 1,000 events arrive and 900 are
+    /// handled.
     fn history(looks: u64) -> History {
         let mut history = History::default();
         for look in 0..looks {

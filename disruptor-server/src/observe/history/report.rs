@@ -1,4 +1,4 @@
-//! The points as clients get them: one series for each metric, ready to be charted.
+//! Converts the points to the response format, which has one series per metric and is ready for charting.
 
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
@@ -33,7 +33,7 @@ impl Frame {
     }
 
     fn start(&self) -> String {
-        // A step is numbered by its end.
+        // A step's number corresponds to its end time.
         let start = self.first.saturating_sub(1) * self.step() / self.merged;
         humantime::format_rfc3339_seconds(time_of(start)).to_string()
     }
@@ -55,7 +55,7 @@ fn latencies(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Opt
 }
 
 impl History {
-    /// Returns what a pipeline did, with at most this number of points.
+    /// Returns the history of a pipeline, with at most `points` points.
     pub(crate) fn pipeline(&self, name: &str, span: Span, points: Option<u64>) -> PipelineHistory {
         let (frame, empty) = (Frame::new(self, span, points), Tracks::default());
         // A new pipeline has no points until the next sample.
@@ -80,7 +80,7 @@ impl History {
         })
     }
 
-    /// Returns what all pipelines did, with at most this number of points each.
+    /// Returns the history of all pipelines, with at most `points` points per pipeline.
     pub(crate) fn all(&self, span: Span, points: Option<u64>) -> ServerHistory {
         let frame = Frame::new(self, span, points);
         let summary = |(name, tracks): (&String, &Tracks)| {

@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::iter::repeat_n;
 use std::ops::RangeInclusive;
 
-/// What happened in a step of time.
+/// The metrics for one time step.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Point {
     /// Events per second.
     pub(super) rate: f32,
-    /// The events that waited at the end.
+    /// The number of events that were waiting at the end of the step.
     pub(super) backlog: f32,
     /// The median latency in seconds, or 0 if there were no events.
     pub(super) p50: f32,
-    /// The p99 latency, likewise.
+    /// The p99 latency in seconds, or 0 if there were no events.
     pub(super) p99: f32,
     /// The events that failed.
     pub(super) failed: f32,
@@ -74,8 +74,8 @@ impl Series {
         self.runs.iter()
     }
 
-    /// Adds the point of a step, and forgets all but the last `most`. If the clock was set back, this
-    /// replaces the points from there on.
+    /// Adds the point for a step, and keeps only the last `most` points. If the clock was set back, the
+    /// points from this step onward are replaced.
     pub(super) fn put(&mut self, step: u64, point: Option<Point>, most: u64) {
         if step <= self.end {
             self.cut_end(self.end + 1 - step);
@@ -96,7 +96,7 @@ impl Series {
         }
     }
 
-    /// Adds points at the end, without moving it.
+    /// Appends points without changing the number of the last step.
     fn append(&mut self, run: Run) {
         self.length += run.length;
         match self.runs.back_mut() {

@@ -1,5 +1,5 @@
-//! The file of the history: a line of JSON for each stage. It only feeds charts, so a damaged line is left
-//! out.
+//! The history file, which has one line of JSON per stage. The history is used only for charts, so a damaged
+//! line is skipped.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -13,7 +13,7 @@ use super::{DAY, HOUR, History, Track};
 #[derive(Serialize, Deserialize)]
 struct Line {
     pipeline: String,
-    /// Without a stage, the line is about publishing.
+    /// `None` if the line holds the points for publishing.
     stage: Option<String>,
     hour: Steps,
     day: Steps,
@@ -22,7 +22,7 @@ struct Line {
 #[derive(Serialize, Deserialize)]
 struct Steps {
     end: u64,
-    /// For each run its length, and then its point, if something is known.
+    /// Each run is stored as its length, followed by its point if the run has data.
     runs: Vec<Vec<f32>>,
 }
 
@@ -50,7 +50,8 @@ impl Steps {
 }
 
 impl History {
-    /// Reads the history that [`encode`](Self::encode) has returned. Without a file it is empty.
+    /// Reads a history that [`encode`](Self::encode) produced. If the file doesn't exist, the history is
+    /// empty.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let mut history = Self::default();
         let file = match File::open(path) {
