@@ -27,7 +27,7 @@ pub fn directory() -> Option<PathBuf> {
 /// Names a step. Under a [`Harness`](crate::Harness) the program may be killed here; otherwise this does
 /// nothing.
 ///
-/// A good name says what is being done and how far it has got: `snapshot.renamed`.
+/// A good name combines the operation and its progress, as in `snapshot.renamed`.
 pub fn point(step: &str) {
     let Some(session) = session() else { return };
     match &session.mode {

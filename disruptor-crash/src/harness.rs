@@ -49,7 +49,7 @@ pub struct Run {
     pub kill: Kill,
     /// The directory in which it worked.
     pub directory: PathBuf,
-    /// What it reported with [`tell`](crate::tell), in order.
+    /// The messages that the program reported with [`tell`](crate::tell), in order.
     pub told: Vec<String>,
 }
 
@@ -58,7 +58,8 @@ pub struct Run {
 pub struct Report {
     /// How often the program was killed and checked.
     pub kills: u64,
-    /// Kills whose step the program didn't reach this time, because its threads interleaved differently.
+    /// The number of planned kills that didn't happen, because thread timing kept the program from reaching
+    /// the step.
     pub missed: u64,
 }
 
@@ -225,7 +226,7 @@ impl Harness {
             .map_err(Error::io("start", Path::new(&self.program)))?;
         let waited = self.wait(&mut child, scratch);
         if waited.is_err() {
-            // Both calls fail only if it has already exited.
+            // Both calls fail only if the child has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -270,7 +271,7 @@ impl Scratch {
     fn new(base: &Path) -> Result<Self, Error> {
         use std::sync::atomic::{AtomicU64, Ordering};
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        // Relaxed: it only has to differ from the others.
+        // Relaxed: the number only has to be unique.
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let root = base.join(format!("disruptor-crash-{}-{number}", std::process::id()));
         let (work, report) = (root.join("work"), root.join("report"));

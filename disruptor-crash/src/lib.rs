@@ -8,7 +8,7 @@
 //! The program under test
 //! - names its steps with [`point`],
 //! - writes its files through [`disk`], or announces its writes to that module,
-//! - reports with [`tell`] what it has promised to others.
+//! - uses [`tell`] to report the guarantees that it has given.
 //!
 //! All three do nothing unless the program runs under a [`Harness`].
 //!

@@ -39,7 +39,7 @@ impl Session {
         Ok(Self { told: report.join(TOLD), steps: report.join(STEPS), read: 0 })
     }
 
-    /// Returns the steps that the program has reached, if it was started without a step at which to die.
+    /// Returns the steps that the program has reached. This requires that it was started without a kill step.
     ///
     /// # Errors
     /// [`Error::Io`] if it has recorded none.

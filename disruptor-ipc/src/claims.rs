@@ -11,7 +11,8 @@ use crate::segment::Segment;
 pub(crate) struct Claims(unsafe fn(*mut u8, &Layout, usize));
 
 impl Claims {
-    /// Returns `None` for a single producer, as no stage waits for its claim in a closed stream.
+    /// Returns `None` for a single producer, because no stage waits for that producer's claim once the stream
+    /// is closed.
     pub(crate) fn of<P: Publication>() -> Option<Self> {
         P::MULTI_PRODUCER.then_some(Self(processes::end_claims::<P>))
     }
@@ -23,7 +24,8 @@ impl Claims {
     /// created a producer yet.
     pub(crate) unsafe fn end(self, segment: &Segment) -> Result<(), Error> {
         let memory = segment.map_memory().map_err(|source| segment.refused("map it", source))?;
-        // SAFETY: the caller upholds the same contract, and each seat but the producer's has a word.
+        // SAFETY: the caller upholds the same contract, and every seat except the producer's has a progress
+        // word.
         unsafe {
             self.0(memory.as_mut_ptr(), &segment.front.header().layout, segment.front.seats().len() - 1)
         };

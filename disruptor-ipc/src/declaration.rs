@@ -60,7 +60,7 @@ pub(crate) fn stages(text: &str) -> impl Iterator<Item = (&str, usize)> {
     })
 }
 
-/// Returns the stages that a stage of a ring's text waits for, or `the producer`.
+/// Looks up a stage in a ring's declaration text, and returns its upstream stages or `the producer`.
 pub(crate) fn upstreams<'a>(text: &'a str, stage: &str) -> impl Iterator<Item = &'a str> {
     let begin = format!("stage {stage} x");
     let line =

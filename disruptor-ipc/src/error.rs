@@ -181,11 +181,11 @@ pub enum Error {
 pub struct Owner {
     /// The stage, with the number of the worker for a shard: `work[2]`. `None` for the producer.
     pub stage: Option<String>,
-    /// The process that owns it, or owned it last; 0 if there was none.
+    /// The id of the current or last owner process, or 0 if there was none.
     pub pid: u32,
     /// Whether the process is alive.
     pub status: Status,
-    /// Whether no process can take this part, because the ring's file was removed.
+    /// True if the ring's file was removed, so that no process can take over this part.
     pub is_cut_off: bool,
 }
 

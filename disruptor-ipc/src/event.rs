@@ -63,14 +63,14 @@ pub unsafe trait Shareable: Sized + Send + Sync + 'static {
     /// Returns true if the bytes are a valid value.
     ///
     /// # Safety
-    /// The bytes can be read, and nobody writes them.
+    /// The bytes must be readable, and must not be written during the call.
     unsafe fn is_valid(place: *const Self) -> bool;
 
     /// Replaces invalid data with the data from `fresh`, either in one `field` or in all fields. Data can be
     /// invalid because a process died while writing it.
     ///
     /// # Safety
-    /// `fresh` is a valid value. Nobody else uses the field at `place`.
+    /// `fresh` must be a valid value. No other code may use the field at `place` during the call.
     unsafe fn repair(place: *mut Self, field: Option<&str>, fresh: *const Self) {
         let _ = field;
         // SAFETY: the caller upholds the same contract. There is no destructor that would have to run.
@@ -164,7 +164,8 @@ macro_rules! checked {
 
             unsafe fn is_valid(place: *const Self) -> bool {
                 let check: fn($bits) -> bool = $check;
-                // SAFETY: the caller guarantees that the bytes can be read, and every pattern is a number.
+                // SAFETY: the caller guarantees that the bytes are readable, and every bit pattern is a valid
+                // number.
                 check(unsafe { place.cast::<$bits>().read() })
             }
         }

@@ -23,7 +23,7 @@ const MAGIC: [u8; 8] = *b"disrupt\n";
 /// The notes begin with a counter that a producer may update often. Keep them off the marks' cache lines.
 const NOTES_ALIGN: usize = 128;
 
-/// The state of a ring, which only ever increases.
+/// The states of a ring. The state value only ever increases.
 pub(crate) const CLOSING: u32 = 1;
 pub(crate) const HALTED: u32 = 2;
 
@@ -81,7 +81,7 @@ pub(crate) struct Seat {
     pub(crate) state: AtomicU32,
     /// An [`OnDeath`].
     pub(crate) on_death: AtomicU32,
-    /// Nonzero if a process wants a seat that another process is holding on behalf of a dead one.
+    /// Nonzero if a process wants this seat while another process holds it on behalf of the dead owner.
     pub(crate) wanted: AtomicU32,
 }
 
@@ -110,7 +110,7 @@ impl Seat {
 
     /// Returns what happens when the seat's process dies.
     pub(crate) fn on_death(&self) -> OnDeath {
-        // Relaxed: it was written before the ring got its name.
+        // Relaxed: the policy was written before the ring's file got its name.
         let declared = self.on_death.load(Ordering::Relaxed);
         [OnDeath::Skip, OnDeath::End].into_iter().find(|then| *then as u32 == declared).unwrap_or_default()
     }
@@ -301,7 +301,7 @@ impl Front {
         let notes = self.kind().notes(header.version, seats - 1);
         let end = end_of_front(seats, header.text_bytes, header.layout.mark_words, notes);
         let at = end.expect("`open` has checked it") - notes * size_of::<u64>();
-        // SAFETY: the notes end the front, which is mapped, and they are atomics.
+        // SAFETY: the notes are the last part of the mapped front, and they are atomics.
         unsafe { slice::from_raw_parts(self.0.as_ptr().add(at).cast(), notes) }
     }
 
@@ -313,7 +313,7 @@ impl Front {
     /// No other thread of any process calls this at the same time.
     pub(crate) unsafe fn fail(&self, failure: &FailureText, died: u32) -> bool {
         let record = &self.header().failure;
-        // Relaxed: the caller's lock orders it after the last call.
+        // Relaxed: the caller's lock orders this load after the previous call.
         if record.written.load(Ordering::Relaxed) == WRITTEN {
             return false;
         }
@@ -325,7 +325,7 @@ impl Front {
             thread: Text::cut(&failure.thread),
             cause: Text::cut(&failure.cause),
         };
-        // SAFETY: no other thread writes now, and nobody reads before the store.
+        // SAFETY: no other thread is writing, and no thread reads the text before the store below.
         unsafe { record.text.get().write(written) };
         point("failure.half_written");
         // Release: pairs with `failure`.
@@ -368,7 +368,7 @@ fn marks_at(seats: usize, text: usize) -> usize {
     (text_at(seats) + text).next_multiple_of(align_of::<AtomicU64>())
 }
 
-/// Returns where the marks and the notes end, with this number of words for the marks of each stage.
+/// Returns the end offset of the marks and notes, given the number of mark words per stage.
 fn end_of_front(seats: usize, text: usize, marks: usize, notes: usize) -> Option<usize> {
     let marks = seats.checked_sub(1)?.checked_mul(marks)?.checked_mul(size_of::<u64>())?;
     let notes_at = marks_at(seats, text).checked_add(marks)?.checked_next_multiple_of(NOTES_ALIGN)?;

@@ -18,7 +18,7 @@ pub struct Late<E> {
     pub ring: String,
     /// The processes that the call was waiting for. Empty if it failed for another reason.
     pub waits_for: Vec<Owner>,
-    /// The error that the call returned. After a join, it still contains the pipeline.
+    /// The error that the call returned. The error of a join still contains the pipeline.
     pub error: E,
 }
 
@@ -83,7 +83,7 @@ impl Ring {
     /// pipeline has ended, returns nothing.
     #[must_use]
     pub fn waits_for(&self) -> Vec<Owner> {
-        // Reads the producer first, and then the stages in order, so that no stage wrongly appears to lag.
+        // Read the producer first and then the stages in order, so that no stage falsely appears to lag.
         let snapshot = self.snapshot();
         let is_closed = snapshot.state != StateSnapshot::Running;
         let words =

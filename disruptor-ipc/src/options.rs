@@ -78,7 +78,8 @@ impl Options {
         self
     }
 
-    /// Sets what happens when the process of this stage dies. Only `create` uses it, for a new ring.
+    /// Sets what happens when this stage's process dies. This option applies only when `create` creates a new
+    /// ring.
     pub fn on_death(mut self, stage: impl Into<String>, then: OnDeath) -> Self {
         self.on_death.push((stage.into(), then));
         self
@@ -90,7 +91,8 @@ impl Options {
         self.on_death.iter().rev().find(|(stage, _)| stage == name).map_or(OnDeath::Hold, |(_, then)| *then)
     }
 
-    /// Sets what happens when the process of the producer dies. Only `create` uses it, for a new ring.
+    /// Sets what happens when the producer's process dies. This option applies only when `create` creates a
+    /// new ring.
     pub fn on_producer_death(mut self, then: OnDeath) -> Self {
         self.on_producer_death = then;
         self

@@ -1,4 +1,4 @@
-//! Rings as seen from outside: by programs that run no stage.
+//! Inspection of rings, for programs that run no stage.
 
 use std::fmt;
 use std::path::Path;
@@ -98,7 +98,7 @@ impl Ring {
             closing: header.state.load(Ordering::Acquire) != 0,
             dropped: Notes::new(front.notes()).dropped().unwrap_or(0),
         };
-        // SAFETY: `of` has checked that the memory has the words of these stages.
+        // SAFETY: `of` has checked that the memory contains the progress words of these stages.
         unsafe {
             processes::snapshot(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, outline)
         }
@@ -107,7 +107,7 @@ impl Ring {
     /// Returns the position of the stage with this progress word, and whether it has ended.
     pub(crate) fn position(&self, word: usize) -> (Sequence, bool) {
         let header = self.segment.front.header();
-        // SAFETY: as in `snapshot`, and each stage has its word.
+        // SAFETY: as in `snapshot`. Each stage has a progress word.
         unsafe { processes::stage(self.memory.0.as_ptr().add(header.front_bytes), &header.layout, word) }
     }
 
@@ -115,7 +115,7 @@ impl Ring {
     /// running, but new or restarted processes can't attach.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        // Checked in this order, because the last stage removes the file after it has ended.
+        // The order of the checks matters, because the last stage first ends and then removes the file.
         !self.segment.has_name() && !self.has_ended()
     }
 
@@ -135,7 +135,8 @@ impl Ring {
         self.wait_for_owners(limit, |word, owner| owner.status != Status::Skipped && !self.position(word).1)
     }
 
-    /// Waits until a process runs each of these stages. Events for the others wait in the ring.
+    /// Waits until each of these stages is running in some process. Events for the other stages stay in the
+    /// ring.
     ///
     /// # Errors
     /// [`Error::NotReady`] with the missing stages on timeout; [`Error::NoStage`] for an unknown name.

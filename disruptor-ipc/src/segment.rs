@@ -36,21 +36,22 @@ pub(crate) const TAP_PREFIX: &str = "disruptor-tap.";
 pub(crate) const PRODUCER: usize = 0;
 /// How often a process polls for a ring that doesn't exist yet, or isn't free yet.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a process waits for another one that is about to leave a seat or the ring.
+/// How long to wait for another process that is about to release a seat or leave the ring.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A ring's file.
 pub(crate) struct Segment {
     pub(crate) name: String,
     path: PathBuf,
-    /// Its locks say which parts of the ring this process has.
+    /// The locks on this file show which parts of the ring this process owns.
     file: File,
     pub(crate) front: Arc<Front>,
     /// True if this process has made the file.
     pub(crate) is_new: bool,
-    /// The seats of this process. Until the process has started, each keeps its previous contents here.
+    /// The seats that this process holds. Until the process has started, this also stores each seat's
+    /// previous contents.
     mine: Mutex<BTreeMap<usize, Option<Before>>>,
-    /// Where the pipeline's memory is mapped, while it is.
+    /// The address of the pipeline's memory while it is mapped.
     memory: AtomicPtr<u8>,
     /// Held by the thread that changes the name or records a failure.
     turn: Mutex<()>,
@@ -81,7 +82,7 @@ pub(crate) fn names(folder: &Path, prefix: &str) -> io::Result<Vec<String>> {
 }
 
 impl Segment {
-    /// Creates a ring that has no name yet, so that nobody sees it before it is complete.
+    /// Creates a ring without a file name, so that other processes can't open it before it is complete.
     pub(crate) fn create(options: &Options, parts: &Parts<'_>) -> Result<Self, Error> {
         let path = path(&options.folder, &options.name, parts.kind)?;
         let file = (File::options().read(true).write(true).mode(0o600))
@@ -126,7 +127,7 @@ impl Segment {
             let front = front.map_err(|reason| Error::NotARing { file: path.clone(), reason })?;
             let this = Self::new(name.to_owned(), path.clone(), file, front, false);
             this.join()?;
-            // Another process may have replaced it before this one was counted.
+            // Another process may have replaced the ring before this process registered as a user.
             if this.has_name() {
                 return Ok(Some(this));
             }
@@ -175,7 +176,7 @@ impl Segment {
     /// Warns once if the pipeline is waiting for a process that can't attach because the ring's file was
     /// removed. The pipeline must be using the segment.
     pub(crate) fn report_removal(&self) {
-        // In this order, since the last stage removes the file after it has ended.
+        // The order of the checks matters, because the last stage first ends and then removes the file.
         if !self.has_name() && self.running().next().is_some() {
             // Print a warning, because this process may never call a function that could return the error.
             self.removal.call_once(|| {
@@ -184,7 +185,7 @@ impl Segment {
         }
     }
 
-    /// Gives the new ring its name. It replaces `old`, which must still have the name.
+    /// Links the new ring under its name, replacing `old`. The name must still refer to `old`.
     pub(crate) fn link(&self, old: Option<&Self>) -> Result<(), Error> {
         if let Some(old) = old {
             old.unlink();
@@ -249,7 +250,8 @@ impl Segment {
         }
     }
 
-    /// True if no other process has the ring. None can join until this one leaves.
+    /// True if no other process is using the ring. In that case, no process can join until this process
+    /// leaves.
     pub(crate) fn is_alone(&self) -> bool {
         locks::lock(&self.file, MEMBERS).unwrap_or(false)
     }
@@ -322,7 +324,8 @@ impl Segment {
         // stage sees that both have ended.
         fence(Ordering::SeqCst);
         let (memory, layout) = (self.memory.load(Ordering::Acquire), &self.front.header().layout);
-        // SAFETY: the pipeline's memory is mapped there, with this layout, and a seat for each word.
+        // SAFETY: the pipeline's memory is mapped at this address with this layout, and each progress word
+        // has a seat.
         (0..self.front.seats().len() - 1)
             .filter(move |word| unsafe { !processes::stage(memory, layout, *word).1 })
     }

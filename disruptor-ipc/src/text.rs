@@ -170,7 +170,7 @@ unsafe impl<const N: usize> Shareable for Bytes<N> {
     }
 
     unsafe fn is_valid(place: *const Self) -> bool {
-        // SAFETY: the caller guarantees that the bytes can be read, and each pattern is a number.
+        // SAFETY: the caller guarantees that the bytes are readable, and every bit pattern is a valid number.
         unsafe { (&raw const (*place).length).read() as usize <= N }
     }
 }

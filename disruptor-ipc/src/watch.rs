@@ -59,7 +59,7 @@ impl Watch {
         loop {
             let news = &self.front.header().news;
             let seen = news.count();
-            // Neither is kept while this thread sleeps, so that the process can leave the ring.
+            // Both references are dropped before this thread sleeps, so that the process can leave the ring.
             let (Some(present), Some(segment)) = (self.member.present(), self.segment.upgrade()) else {
                 return;
             };
@@ -100,13 +100,13 @@ impl Watch {
 
     fn look_for_deaths(&self, present: &Present, segment: &Arc<Segment>) {
         for seat in 0..self.front.seats().len() {
-            // The process that was handling a death may itself have died halfway through.
+            // The process that was cleaning up after a death may itself have died halfway through.
             let is_pending = segment.seat(seat).state() == SeatState::Dead
                 && match seat.checked_sub(1) {
                     Some(word) => !present.stage(word).1 && segment.on_death(seat) != OnDeath::Hold,
                     None => !self.failed && segment.on_death(seat) == OnDeath::End,
                 };
-            // One process deals with each death: the one that gets the seat.
+            // Only the process that acquires the seat handles the death.
             if (is_pending || segment.is_dead(seat))
                 && segment.try_take(seat, SeatState::Dead).unwrap_or(false)
             {
@@ -125,14 +125,15 @@ impl Watch {
         })
     }
 
-    /// Lets the stages get past what dead producers were writing, once the stream has ended.
+    /// Once the stream has ended, lets the stages skip the slots that dead producers had claimed.
     fn end_claims(&mut self, present: &Present, segment: &Segment) {
         let Some(claims) = self.claims.filter(|_| self.state != 0 && !segment.has(PRODUCER)) else { return };
-        // SAFETY: the pipeline runs in this ring, and no process has the producer meanwhile.
+        // SAFETY: the pipeline runs in this ring, and no process holds the producer's seat during the call.
         if let Some(Ok(())) = segment.while_free(PRODUCER, || unsafe { claims.end(segment) }) {
             self.claims = None;
         }
-        // Even if the seat is taken: a `create` in another process may have ended the claims.
+        // Wake the stages even if the seat is taken, because `create` in another process may have ended the
+        // claims.
         present.wake_all();
     }
 
@@ -176,7 +177,7 @@ impl Watch {
     }
 }
 
-/// Lets a stage whose process has died pass events unhandled, until another process wants the stage.
+/// Skips events on behalf of a stage whose process has died, until another process wants to run the stage.
 fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
     let mut pause = Duration::ZERO;
     while let (Some(present), Some(segment)) = (member.present(), segment.upgrade()) {
@@ -185,7 +186,7 @@ fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
             return segment.give_back(word + 1, SeatState::Dead);
         }
         if seat.wanted.load(Ordering::Relaxed) != 0 {
-            // If the process that wants the seat has died meanwhile, a watch thread takes it again.
+            // If the process that wants the seat has died meanwhile, a watch thread takes the seat again.
             return segment.give_back(word + 1, SeatState::Skipped);
         }
         if present.skip(word) {

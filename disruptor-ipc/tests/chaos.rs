@@ -42,7 +42,7 @@ fn trades() -> FaultTest {
     FaultTest::of_test("process").stage("double").reporting("book")
 }
 
-/// Runs `DISRUPTOR_TEST_SEEDS` seeds, as in `1..=100`, or two.
+/// Returns the seeds in `DISRUPTOR_TEST_SEEDS`, such as `1..=100`. The default is two seeds.
 fn seeds() -> std::ops::RangeInclusive<u64> {
     let given = env::var("DISRUPTOR_TEST_SEEDS").unwrap_or_else(|_| "1..=2".to_owned());
     let (first, last) = given.split_once("..=").expect("a range");

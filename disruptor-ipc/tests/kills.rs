@@ -91,13 +91,14 @@ fn resume(run: &Run) -> Result<(), String> {
     let options = options(&run.directory);
     let last = match trades().create(&options) {
         Ok((mut producer, running)) => {
-            // The number of the next event is its sequence, which only the ring knows now.
+            // Each event's number equals its sequence. After the kill, the next sequence is recorded only in
+            // the ring.
             let next = producer.monitor().published();
             let last =
                 producer.publish(|trade| write(trade, next as u64)).map_err(|error| error.to_string())?;
             drop(producer);
             running.join().map_err(|failure| failure.to_string())?;
-            // A new ring begins at 0: the old stream had ended, or had no event yet.
+            // A new ring begins at 0. A ring is new if the old stream had ended or had no events yet.
             let is_new = last == 0 && (booked == EVENTS as i64 || published == 0);
             if !is_new && !(published..=published + 1).contains(&last) {
                 return Err(format!("{published} were published, and the next one is {last}"));

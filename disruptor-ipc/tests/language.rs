@@ -24,7 +24,7 @@ struct Item {
 }
 
 disruptor! {
-    /// Stages park at once, so that a lost wake-up hangs.
+    /// Stages park immediately, so that a lost wake-up makes the test hang.
     struct Wide;
     event: Item;
     ring: 16;

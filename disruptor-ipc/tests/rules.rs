@@ -16,7 +16,7 @@ disruptor! { struct Numbers; event: u64; ring: 8; < read > }
 #[derive(Clone, Copy, PartialEq)]
 enum Defect {
     None,
-    /// A process whose part is taken creates its own ring.
+    /// A process whose part already has an owner creates its own ring.
     IgnoresOwners,
     /// A stage reads a different ring from the one that its producer writes.
     AttachesElsewhere,
@@ -137,7 +137,7 @@ fn second_owner_breaks_a_rule() {
 
 #[test]
 fn other_cursor_breaks_a_rule() {
-    // Only a free run continues while a stage doesn't handle what is published.
+    // This needs a free run, because an ordered run blocks when a stage doesn't handle the published events.
     let steps = join(PRODUCER).into_iter().chain(join("read"));
     let steps = steps.chain([Step::Pause { micros: 300_000 }, Step::Look]);
     check("attaches_elsewhere", &Schedule::free(steps), Rule::SameCursor);

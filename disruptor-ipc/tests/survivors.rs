@@ -26,7 +26,7 @@ struct Trade {
 }
 
 disruptor! {
-    /// All park at once, so that a wake-up that a death has swallowed hangs the run.
+    /// All stages park immediately, so that the test hangs if a process dies without sending a wake-up.
     struct Trades;
     event: Trade;
     ring: 4;
@@ -41,7 +41,7 @@ const EVENTS: i64 = 6;
 const PRODUCER: &str = "producer";
 const PARTS: [&str; 3] = [PRODUCER, "double", "book"];
 const PART: &str = "DISRUPTOR_TEST_PART";
-/// The part that is killed, and the policy for it. The other parts hold.
+/// The part that is killed, and its `OnDeath` policy. The other parts use `Hold`.
 const POLICY: &str = "DISRUPTOR_TEST_POLICY";
 
 fn whole(sequence: Sequence) -> Trade {
@@ -267,7 +267,7 @@ impl Run {
         assert!(!self.has_failed() || self.then == OnDeath::End, "{self}");
         for life in self.lives.iter().filter(|life| !life.was_killed && life.has_told("attached")) {
             let failed = life.numbers("failed");
-            // A stage that has ended before may have left before the failure.
+            // A stage that ended early may have left the ring before the failure.
             assert!(failed == [victim] || life.has_told("ended") && failed.is_empty(), "{self}");
             assert!(self.victim == PRODUCER || self.has_failed() != failed.is_empty(), "{self}");
         }
@@ -279,7 +279,7 @@ impl Run {
         assert!(running.join_within(LONG).is_ok());
     }
 
-    /// Returns each step and pass of the first process of a part.
+    /// Returns every occurrence of every step that a part's first process reaches.
     fn steps(&self, part: &str) -> Vec<Kill> {
         let steps = self.of(part).next().expect("it has started").session.steps().expect("it has steps");
         let passes =
@@ -334,7 +334,7 @@ fn others_go_on_without_a_stage_that_is_killed_at_any_step() {
     assert!(every_kill("book", OnDeath::Skip).0 > 2 * EVENTS as usize);
 }
 
-/// Each survivor is armed, as it isn't known which of them deals with the death.
+/// Every survivor gets a kill point, because any of them may be the one that handles the death.
 #[test]
 fn death_has_its_effect_also_if_the_process_that_deals_with_it_is_killed() {
     let first = |step: &str| Kill { step: step.to_owned(), pass: 1 };

@@ -44,7 +44,7 @@ pub fn declare(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     })
 }
 
-/// Declares a pipeline like an editor does, so that tests can let rustc check the types.
+/// Expands a declaration as for an editor, so that tests can have rustc type-check that expansion.
 #[doc(hidden)]
 #[proc_macro]
 pub fn declare_for_editor(input: proc_macro::TokenStream) -> proc_macro::TokenStream {

@@ -70,7 +70,7 @@ impl<N, C> Seq<N, C> {
         names
     }
 
-    /// Returns the same tree with other names and counts: the results of the two closures.
+    /// Returns a copy of the tree whose names and counts are mapped by the two closures.
     pub fn map<M, D>(&self, name: &mut dyn FnMut(&N) -> M, count: &mut dyn FnMut(&C) -> D) -> Seq<M, D> {
         let mut steps = Vec::new();
         for step in &self.steps {

@@ -46,7 +46,7 @@ struct Stage {
 
 /// The stages of a pipeline, the arrows between them, and the parts of the event that each stage accesses.
 ///
-/// Every method that takes an id panics if the id comes from a larger graph.
+/// Every method that takes an id panics if the id is out of range for this graph.
 #[derive(Clone, Debug, Default)]
 pub struct Graph {
     stages: Vec<Stage>,

@@ -9,7 +9,7 @@ use crate::{
 
 /// The order of the stages in a [`Graph`], as [`check`](crate::check()) works it out.
 ///
-/// Every method that takes a stage panics if the stage comes from a larger graph.
+/// Every method that takes a stage panics if the stage's id is out of range for this graph.
 #[derive(Clone, Debug)]
 pub struct Plan {
     order: Vec<StageId>,
@@ -50,8 +50,8 @@ impl Plan {
         &self.order
     }
 
-    /// Returns the stages that this one waits on, sorted by id. They are the fewest that imply the declared
-    /// order.
+    /// Returns the stages that this stage waits on, sorted by id. This is the smallest set that implies the
+    /// declared order.
     ///
     /// A first stage has none, because it waits on the producer.
     #[must_use]
@@ -71,7 +71,8 @@ impl Plan {
         &self.first_stages
     }
 
-    /// Returns the stages that hold back the producer, sorted by id: those that no other stage follows.
+    /// Returns the stages that gate the producer, sorted by id. These are the stages without downstream
+    /// stages.
     #[must_use]
     pub fn gates(&self) -> &[StageId] {
         &self.gates

@@ -169,7 +169,8 @@ fn count(threads: &[Vec<StageId>], fusing: &Fusing) -> usize {
     count
 }
 
-/// Returns the threads before any fusion: one for each stage, except that a given pair shares one.
+/// Returns the threads before automatic fusion. Each stage has its own thread, except for explicitly fused
+/// pairs.
 fn unfused(plan: &Plan, fusing: &Fusing) -> Vec<Vec<StageId>> {
     let mut threads: Vec<Vec<StageId>> = Vec::new();
     // In the plan's order, the first stage of a pair comes before the second.
@@ -270,11 +271,13 @@ mod tests {
 
     #[test]
     fn threads_never_wait_on_each_other() {
-        // With the threads `a + b` and `d + c`, `a` would wait on the thread of `d`, and `c` on that of `a`.
+        // With the threads `a + b` and `d + c`, `a` would wait on `d`'s thread, and `c` would wait on `a`'s
+        // thread.
         for most in 1..=4 {
             plain("< d -> a > < b -> c >", most).unwrap();
         }
-        // Random graphs of eight stages: every number of threads is possible, and `sound` runs the result.
+        // On random graphs of eight stages, every thread count must be achievable. `sound` simulates each
+        // result.
         let mut seed: u64 = 7;
         let mut random = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

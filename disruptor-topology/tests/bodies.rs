@@ -1,4 +1,4 @@
-//! Tests the parser of strings with the table of arrow bodies that it must treat as the macro does.
+//! Tests the string parser against the table of chains that it must treat the same way as the macro.
 
 use disruptor_topology::{Concern, parse};
 

@@ -53,7 +53,7 @@ pub(crate) fn forget(
         Forget::All => None,
         Forget::Some(seed) => Some(Random::new(seed)),
     };
-    // Files first: removed files still have a name in the directory where they are kept.
+    // Undo file writes first. Removed files are still reachable through the directory of kept files.
     let files = files(&[directory, &report.join(KEPT)])?;
     let is_ignored = |node: &u64| {
         let path = files.get(node).map(|path| path.to_string_lossy());
@@ -80,7 +80,7 @@ pub(crate) fn forget(
         .filter(|(record, covered)| !**covered && is_of_directory(record))
         .map(|(record, _)| record)
         .collect();
-    // File systems log directory changes in order, so it is the most recent ones that are lost.
+    // File systems log directory changes in order, so only the most recent changes can be lost.
     let lost = random.as_mut().map_or(changes.len(), |random| random.below(changes.len() + 1));
     for change in changes.iter().rev().take(lost) {
         undo_change(report, change)?;

@@ -32,7 +32,7 @@ pub(crate) enum Record<'a> {
     Remove { path: &'a Path, kept: u64 },
     /// The change with this number is complete.
     Done { step: u64 },
-    /// A sync of a file has finished. It covers what was done before the record `begun`.
+    /// A file sync has finished. It covers the changes that were logged before the record `begun`.
     Sync { node: u64, begun: u64 },
     /// Like `Sync`, for the entries of a directory.
     SyncDirectory { path: &'a Path, begun: u64 },

@@ -1,4 +1,4 @@
-//! The derive macro `Shareable` of `disruptor-ipc`, which documents it.
+//! The derive macro for `Shareable`. See `disruptor-ipc` for its documentation.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote};
@@ -138,7 +138,7 @@ fn of_enum(name: &Ident, data: &DataEnum, repr: &[Ident]) -> Result<TokenStream>
         items.push(quote!(const #constant: #tag = #value;));
         let parts = parts(&variant.fields);
         let kinds: Vec<_> = parts.iter().map(|(_, kind, _)| *kind).collect();
-        // An enum with an integer as its `repr` is laid out like a union of these.
+        // An enum with an integer `repr` is laid out like a union of these structs.
         let layout = format_ident!("__Variant{number}", span = Span::call_site());
         items.push(quote!(#[repr(C)] struct #layout(#tag #(, #kinds)*);));
         let mut valid = vec![];

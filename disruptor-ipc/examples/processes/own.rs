@@ -58,7 +58,7 @@ fn reader(count: &'static AtomicU64) -> impl FnMut(&Event, Sequence, bool) + Sen
     move |event, sequence, last| {
         event.check(sequence);
         if last {
-            // Relaxed: the thread has ended before anybody reads it.
+            // Relaxed: the count is read only after this thread has exited.
             count.store(sequence as u64 + 1, Relaxed);
         }
     }
@@ -155,7 +155,7 @@ impl Handler<Event> for Ping {
     }
 
     fn on_event(&mut self, event: &Event, sequence: Sequence, _: bool) -> HandlerResult {
-        // A round includes reading the reply, whose cache line comes from the other core.
+        // The round-trip time includes reading the reply, whose cache line comes from the other core.
         event.check(sequence);
         self.times.push(self.sent.elapsed().as_nanos() as u64);
         if event.number + 1 < self.rounds {

@@ -25,7 +25,7 @@ pub(crate) trait Contender: Sync {
     fn pong(&self, rounds: u64, ready: &mut dyn FnMut());
 }
 
-/// Returns a name for a ring that no other race uses.
+/// Returns a ring name that is unique to this benchmark run.
 pub(crate) fn ring(name: &str) -> String {
     format!("race-{}-{name}", env::var(RACE).expect("the race has set it"))
 }
@@ -56,7 +56,7 @@ impl Other {
 
 impl Drop for Other {
     fn drop(&mut self) {
-        // It is this process's own child, and has usually exited already.
+        // This is our own child process, which has usually exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

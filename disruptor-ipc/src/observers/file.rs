@@ -1,4 +1,4 @@
-//! Taps as seen from outside: by programs that neither write nor read their events.
+//! Inspection of taps, for programs that neither write nor read their events.
 
 use std::fmt;
 use std::path::Path;

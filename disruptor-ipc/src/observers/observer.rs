@@ -72,9 +72,9 @@ pub struct Observer<E> {
     reader: TapReader,
     /// The event that was read last.
     event: Box<[u64]>,
-    /// Until the first event is read: the sequence with which the observer begins, if it has chosen one.
+    /// The start sequence that the observer has requested, if any. Only used until the first event is read.
     from: Option<Sequence>,
-    /// True once it has passed a copy from before that sequence.
+    /// True once the observer has skipped an event before its start sequence.
     has_passed: bool,
     /// When the observer last found the tap's process alive.
     last_seen_alive: Instant,
@@ -134,7 +134,7 @@ impl<E: Shareable> Observer<E> {
         let (begun, mut polls) = (Instant::now(), 0_u32);
         loop {
             let now = Instant::now();
-            // Read before the cursor, so that the last events are seen.
+            // Check for the end before reading the cursor, so that the last events aren't missed.
             let end = self.end(now);
             if let Some(seen) = self.take() {
                 return Ok(Some(seen));
@@ -155,7 +155,7 @@ impl<E: Shareable> Observer<E> {
         }
     }
 
-    /// Returns the next event that the observer wants, if it is there.
+    /// Returns the next event that the observer wants, if one is available.
     fn take(&mut self) -> Option<Observed<E>> {
         loop {
             let words = &mut self.event[..Memory::<E>::WORDS];
@@ -194,7 +194,7 @@ impl<E: Shareable> Observer<E> {
             }
         }
         let tap = || self.segment.name.clone();
-        // Read after the liveness check, because a process may end the stream and then exit.
+        // Check this after the liveness check, because a process may end the stream and then exit.
         if self.has_ended() || has_left {
             Some(Error::Ended { ring: tap() })
         } else if has_died {
@@ -222,7 +222,7 @@ fn take_seat(segment: &Segment) -> Result<usize, Error> {
     Err(Error::TooManyObservers { ring: segment.name.clone(), most: SEATS })
 }
 
-/// Opens a tap. Waits for a tap with a live process for as long as the options allow.
+/// Opens a tap. Waits up to the configured timeout for a tap whose process is alive.
 fn find(options: &Options) -> Result<Segment, Error> {
     let begun = Instant::now();
     loop {

@@ -103,7 +103,7 @@ where
     let wanted = Wanted { stages: options.stages.clone(), pollers: with_pollers, producer: false };
     let placed = place(pipeline, &segment, wanted)?;
     if !segment.has_name() {
-        // It was removed before this process had its seats.
+        // The ring was removed before this process took its seats.
         return Err(Error::Ended { ring: options.name.clone() });
     }
     let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
@@ -116,7 +116,7 @@ where
     Ok(started)
 }
 
-/// Opens a ring whose stream hasn't ended, and waits for it for as long as the options allow.
+/// Opens a ring whose stream hasn't ended. Waits up to the configured timeout for such a ring.
 fn find(options: &Options) -> Result<Ring, Error> {
     let begun = Instant::now();
     loop {
@@ -158,7 +158,7 @@ fn wait_for_declared_end(ring: &Ring) {
     }
 }
 
-/// True if another process has a part of the ring, and isn't stopped.
+/// True if another process owns a part of the ring and isn't stopped.
 fn has_running_process(ring: &Ring) -> bool {
     ring.others().any(|owner| owner.status == Status::Alive)
 }
@@ -175,7 +175,7 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
     }
     segment.take(PRODUCER)?;
     if !segment.has_name() {
-        // It was removed before this process had the seat.
+        // The ring was removed before this process took the seat.
         return Ok(false);
     }
     let differs = segment.compare(text).err();
@@ -192,7 +192,8 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
     }
     let begun = Instant::now();
     let unhandled = loop {
-        // Read first: if no process runs, nobody handles the events that are counted next.
+        // Check this first. If no process is running, the number of unhandled events can't change while it is
+        // counted.
         let runs = has_running_process(ring);
         let unhandled = ring.unhandled();
         if ring.has_ended()

@@ -55,12 +55,12 @@ impl Segment {
         Ok(())
     }
 
-    /// Takes a seat that no live process has. Returns false if one has it.
+    /// Tries to take a seat. Returns false if a live process holds it.
     pub(crate) fn try_take(&self, seat: usize, state: SeatState) -> Result<bool, Error> {
         let locked = locks::lock(&self.file, seat).map_err(|source| self.refused("lock it", source))?;
         if locked {
             point("seat.locked");
-            // Relaxed: only the process with the lock writes it.
+            // Relaxed: only the process that holds the lock writes the process id.
             let pid = self.seat(seat).pid.load(Ordering::Relaxed);
             self.mine().insert(seat, Some(Before { state: self.seat(seat).state(), pid }));
             if state == SeatState::Taken {
@@ -73,9 +73,10 @@ impl Segment {
         Ok(locked)
     }
 
-    /// Shows the others that this process runs the part of a seat that it has, or skips events for it.
+    /// Signals to other processes that this process is running the seat's part, or is skipping events for it.
     pub(crate) fn occupy(&self, seat: usize) {
-        // Nobody else can hold a lock there. If the call fails, the part merely looks dead.
+        // No other process can hold a lock on this byte. If the call fails, the seat's owner merely appears
+        // to be dead.
         let _ = locks::share(&self.file, seat);
     }
 
@@ -89,7 +90,8 @@ impl Segment {
         self.mine().contains_key(&seat)
     }
 
-    /// Calls `work` while no process has the seat or can take it. Returns `None` if one has it.
+    /// Calls `work` while preventing any process from taking the seat. Returns `None` if the seat is already
+    /// taken.
     pub(crate) fn while_free<T>(&self, seat: usize, work: impl FnOnce() -> T) -> Option<T> {
         if self.has(seat)
             || self.seat(seat).state() == SeatState::Taken
@@ -112,7 +114,7 @@ impl Segment {
     /// True if the process that had this seat has died.
     pub(crate) fn is_dead(&self, seat: usize) -> bool {
         let is_taken = || matches!(self.seat(seat).state(), SeatState::Taken | SeatState::Skipped);
-        // Owners of older versions keep their first lock.
+        // Owners that run an older version of this crate never downgrade their lock.
         let is_free =
             |lock: Option<Lock>| lock != Some(Lock::Shared) && (lock.is_none() || self.front.is_current());
         // The state is read again, because the process may have left between the first two checks.
@@ -129,7 +131,7 @@ impl Segment {
     /// Returns the policy to apply now that this seat's process has died. If the death has ended the
     /// pipeline, the other stages of that process don't wait for a restart either.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
-        // Relaxed: the caller has loaded the seat's state, which acquires.
+        // Relaxed: the caller has already loaded the seat's state with Acquire ordering.
         let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);
         let seat = self.seat(seat);
         let ends = |other: &Seat| other.on_death() == OnDeath::End && pid(other) == pid(seat);
@@ -164,7 +166,8 @@ impl Segment {
 
     /// Returns the process that has a seat, or had it last.
     pub(crate) fn owner(&self, seat: usize) -> Owner {
-        // The state is read second: another process may record the death while the lock is being checked.
+        // Read the state after the lock, because another process may record the death while the lock is being
+        // checked.
         let (is_dead, words) = (self.is_dead(seat), self.seat(seat));
         let (state, pid) = (words.state(), words.pid.load(Ordering::Relaxed));
         let status = match state {
@@ -196,7 +199,8 @@ impl Drop for Segment {
                     seat.set(state);
                 }
                 (SeatState::Taken, None) => seat.set(SeatState::Left),
-                // This process was holding the seat for a dead process. Another process takes that over.
+                // This process was holding the seat on behalf of a dead process. Another process will take
+                // over that task.
                 _ => {}
             }
         }
@@ -218,7 +222,7 @@ fn has_ended(pid: u32) -> bool {
 /// Returns the letter for a process's state, from `proc_pid_stat(5)`.
 fn state(pid: u32) -> Option<char> {
     let about = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // It follows the program's name, which is in brackets and may contain any character.
+    // The state follows the program's name, which is in parentheses and may contain any character.
     about.rsplit_once(") ")?.1.chars().next()
 }
 

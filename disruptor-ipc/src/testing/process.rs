@@ -44,7 +44,7 @@ pub(super) enum Order {
 /// A report from a process to the test.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
-    /// A handler has an event, and waits until it may take it.
+    /// A handler has received an event, and is waiting for permission to handle it.
     Waits,
     Did(Event),
 }
@@ -89,7 +89,7 @@ impl Part {
         let name = env::var(PART).ok()?;
         let folder = disruptor_crash::directory().expect("the test has set it");
         let options = Options::new(env::var(RING).expect("the test has set it")).folder(folder);
-        // A stage waits for its ring. If the test ends, so does this process.
+        // A stage waits for its ring. This can't hang, because the process exits when the test ends.
         let options = options.wait(std::time::Duration::MAX);
         let stages: &[&str] = if name == PRODUCER { &[] } else { &[&name] };
         let options = options.stages(stages.iter().copied());
@@ -164,7 +164,7 @@ impl Part {
         }
     }
 
-    /// Publishes as the test says, and ends the stream.
+    /// Publishes events as the test commands, and then ends the stream.
     fn publish<P: Publisher>(
         &self,
         mut producer: P,
@@ -212,7 +212,7 @@ impl Part {
         }
     }
 
-    /// Reads orders from the test until the test ends.
+    /// Reads commands from the test until the test ends.
     fn hear(&self) {
         for line in stdin().lines().map_while(Result::ok) {
             let Ok(order) = serde_json::from_str(&line) else { continue };

@@ -26,15 +26,15 @@ pub(super) struct Program {
 
 /// A process that the test has started and that hasn't ended.
 pub(super) struct Process {
-    /// How many processes the part has had, with this one.
+    /// How many processes have played this part, including this process.
     pub(super) life: u32,
     child: Child,
     hears: ChildStdin,
     session: Session,
     output: PathBuf,
-    /// The last order that the process hasn't answered.
+    /// The last command that the process hasn't responded to.
     pub(super) owes: Option<Order>,
-    /// True if a handler waits until it may take an event.
+    /// True if a handler is waiting for permission to handle an event.
     pub(super) waits: bool,
     pub(super) is_attached: bool,
     pub(super) is_stopped: bool,
@@ -85,7 +85,7 @@ impl Process {
         })
     }
 
-    /// True once a stop has reached every thread of the process.
+    /// True once every thread of the process has stopped.
     pub(super) fn stands_still(&self) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.child.id())) else { return false };
         threads.flatten().filter_map(|thread| thread.file_name().to_str()?.parse().ok()).all(is_stopped)
@@ -102,10 +102,10 @@ impl Process {
         let _ = writeln!(self.hears, "{line}");
     }
 
-    /// Returns what the process has done since the last call, and how it has ended if it has.
+    /// Returns the process's events since the last call, and its exit status if it has exited.
     pub(super) fn look(&mut self) -> Result<(Vec<Event>, Option<End>), Error> {
         let status = self.child.try_wait().map_err(Error::system("wait for a process"))?;
-        // Read afterwards, so that no report of a dead process is missed.
+        // Read the reports after checking for exit, so that no report of a dead process is missed.
         let mut events = Vec::new();
         for line in self.session.told()? {
             match serde_json::from_str(&line) {

@@ -7,11 +7,11 @@ use disruptor_runtime::Sequence;
 use super::schedule::{Mode, PRODUCER};
 use super::trace::{Entry, Event, RingState, Trace};
 
-/// A rule for the life of a ring and its processes, checked on the trace of a run.
+/// An invariant of a ring and its processes, which is checked on the trace of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rule {
-    /// At most one live process has the producer or a stage.
+    /// The producer and each stage are owned by at most one live process.
     OneOwner,
     /// All processes see the same published events.
     SameCursor,
@@ -77,7 +77,7 @@ fn one_owner(ring: &[Entry]) -> Result<(), String> {
 }
 
 fn same_cursor(ring: &[Entry], mode: Mode) -> Result<(), String> {
-    // In a free run, each process is asked after the previous one has responded.
+    // In a free run, each process is queried only after the previous process has responded.
     let (mut before, mut step) = (0, None);
     for entry in ring {
         let Event::Sees { published, .. } = entry.event else { continue };
@@ -122,7 +122,8 @@ fn sequences_never_fall(ring: &[Entry]) -> Result<(), String> {
     Ok(())
 }
 
-/// Moves `next` to the end of some events. Returns its old value if they begin before that.
+/// Advances `next` to the end of a range of events. Returns the old value of `next` if the range begins
+/// before it.
 fn below(next: &mut Sequence, first: Sequence, end: Sequence) -> Option<Sequence> {
     let before = std::mem::replace(next, end);
     (first < before).then_some(before)
@@ -136,7 +137,7 @@ fn no_endless_wait(ring: &[Entry]) -> Result<(), String> {
 }
 
 fn nothing_lost(ring: &[Entry], slots: usize) -> Result<(), String> {
-    // For each stage: the life that had the last event, and the next event.
+    // For each stage: which of its processes received the last event, and the next expected sequence.
     let mut handled: BTreeMap<&str, (u32, Sequence)> = BTreeMap::new();
     let mut published = 0;
     for entry in ring {

@@ -48,7 +48,7 @@ pub(super) fn record(test: &FaultTest, schedule: &Schedule) -> Result<Trace, Err
 /// Returns a path that no other test uses.
 pub(super) fn scratch(base: &std::path::Path) -> PathBuf {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Relaxed: it only has to differ from the others.
+    // Relaxed: the number only has to be unique.
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     base.join(format!("disruptor-faults-{}-{number}", std::process::id()))
 }
@@ -177,7 +177,7 @@ impl Run<'_> {
 
     fn start(&mut self, name: &str, dies_at: Option<&str>) -> Result<(), Error> {
         if self.member(name)?.process.as_ref().is_some_and(|process| process.is_doomed) {
-            // It still waits for the ring before it can die by itself.
+            // The process is still waiting for the ring, so it can't reach its kill point.
             self.kill(name)?;
         }
         if self.member(name)?.process.is_some() {
@@ -212,7 +212,7 @@ impl Run<'_> {
         self.member(name)?.did(Event::Stopped);
         let options = self.options.clone();
         self.wait_until(|run| {
-            // A free process may die by itself at the same time.
+            // In a free run, the process may reach its kill point at the same time.
             let Some(process) = &mut run.member(name)?.process else { return Ok(true) };
             if !process.is_stopped {
                 process.stop(true)?;
@@ -252,14 +252,14 @@ impl Run<'_> {
         if is_hung { Ok(Outcome::Hung) } else { self.settle() }
     }
 
-    /// Asks each process in turn what it sees, and then inspects the ring itself.
+    /// Queries each process in turn for its view of the ring, and then inspects the ring directly.
     fn look(&mut self) -> Result<Outcome, Error> {
         for index in 0..self.members.len() {
             let Some(process) = &mut self.members[index].process else { continue };
             if !process.is_attached || process.is_stopped {
                 continue;
             }
-            // A free process may still have an order to answer.
+            // In a free run, the process may still have a pending command.
             let waits = std::mem::take(&mut process.waits);
             process.order(Order::Look);
             process.waits = waits;
@@ -279,7 +279,7 @@ impl Run<'_> {
         Ok(Outcome::Done)
     }
 
-    /// Ends the stream, with a process for each part.
+    /// Makes sure that every part has a process, and ends the stream.
     fn finish(&mut self) -> Result<Outcome, Error> {
         for name in self.test.processes() {
             let member = self.member(name)?;
@@ -371,7 +371,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Moves what has happened to the trace, one process after the other.
+    /// Moves the collected events to the trace, one process at a time.
     fn write_down(&mut self) {
         if self.trace.slots == 0
             && let Ok(ring) = Ring::open(&self.options)
@@ -385,7 +385,7 @@ impl Run<'_> {
         }
     }
 
-    /// True if each process has answered, and each stage has handled what it can or waits for a step.
+    /// True if every process has responded, and every stage is either idle or waiting for a step.
     fn is_settled(&mut self) -> bool {
         let ring = Ring::open(&self.options).ok();
         let snapshot = ring.as_ref().map(Ring::snapshot);
@@ -470,7 +470,7 @@ impl Run<'_> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        // The processes use the directory until they are dead.
+        // Kill the processes first, because they use the directory.
         self.members.clear();
         let _ = fs::remove_dir_all(&self.folder);
     }

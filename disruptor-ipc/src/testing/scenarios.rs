@@ -13,9 +13,9 @@ pub enum Scenario {
     ProducerFirst,
     /// A stage attaches when the others have handled everything.
     LateAttach,
-    /// Rings are created, used up and created again, with aborted attempts to attach.
+    /// Rings are repeatedly created and run to the end, with aborted attempts to attach.
     Churn,
-    /// The producer's process is killed between events, and in the middle of one.
+    /// The producer's process is killed between events, and while it is writing an event.
     ProducerCrash,
     /// The process of a stage is killed in the middle of a batch.
     StageCrash,

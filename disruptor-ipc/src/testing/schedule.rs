@@ -15,7 +15,7 @@ pub enum Mode {
     /// Processes act only when a step tells them to, so two runs produce the same trace. Reporting handlers
     /// wait for [`Step::Handle`].
     Ordered,
-    /// Events flow all the time, and faults hit the processes wherever they are.
+    /// Events flow continuously, and faults are injected at arbitrary moments.
     Free,
 }
 
@@ -70,7 +70,7 @@ pub enum Step {
     },
     /// Asks each process which events it sees as published.
     Look,
-    /// Starts a second process for a part that another one has, lets it try to attach, and kills it.
+    /// Starts a second process for a part that already has an owner, lets it try to attach, and kills it.
     Rival {
         /// The part.
         process: String,
@@ -80,7 +80,8 @@ pub enum Step {
         /// The process.
         process: String,
     },
-    /// Stops a process, which stays alive. It first finishes handling any other process's death.
+    /// Suspends a process without killing it. If the process is cleaning up after a dead process, it finishes
+    /// that first.
     Stop {
         /// The process.
         process: String,
@@ -90,7 +91,7 @@ pub enum Step {
         /// The process.
         process: String,
     },
-    /// Does nothing for a while, in which free processes run.
+    /// Waits for a while. In a free run, the processes keep running meanwhile.
     Pause {
         /// How long, in microseconds.
         micros: u64,
@@ -102,17 +103,17 @@ pub enum Step {
         /// The condition.
         condition: Condition,
     },
-    /// Starts what isn't running, ends the stream, and waits until every process has handled everything.
+    /// Starts any missing processes, ends the stream, and waits until every process has handled all events.
     Finish,
 }
 
-/// Whether a condition must hold before what a schedule tests, or after it.
+/// Whether a condition is a precondition or a postcondition of the tested behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum When {
-    /// If it doesn't hold, the schedule tests nothing.
+    /// A precondition. If it doesn't hold, the schedule isn't testing what it should.
     Before,
-    /// If it doesn't hold, the pipeline has failed the test.
+    /// A postcondition. If it doesn't hold, the pipeline has failed the test.
     After,
 }
 
@@ -133,7 +134,7 @@ pub enum Condition {
         /// How many.
         events: i64,
     },
-    /// A stage has taken this number of different events. The last batch may still be unfinished.
+    /// A stage has received this number of distinct events. The last batch may still be unfinished.
     Handled {
         /// The stage.
         process: String,
@@ -239,7 +240,7 @@ impl Condition {
     }
 }
 
-/// What a process is doing while a schedule is made.
+/// The simulated state of a process while a schedule is being generated.
 #[derive(Clone, Copy, PartialEq)]
 enum Life {
     None,

@@ -30,7 +30,7 @@ pub struct Entry {
     pub step: usize,
     /// The producer or the stage.
     pub process: String,
-    /// How often it has been started, counted from 1.
+    /// How many times the process has been started, counting from 1.
     pub life: u32,
     /// What has happened.
     #[serde(flatten)]
@@ -129,14 +129,15 @@ impl From<StateSnapshot> for RingState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Difference {
-    /// They are of different runs: this step differs, or the mode if both are `None`.
+    /// The traces come from different schedules. This step differs, or, if both values are `None`, the mode
+    /// differs.
     Run {
         /// The step of the first trace.
         expected: Option<Box<Step>>,
         /// The step of the second one.
         found: Option<Box<Step>>,
     },
-    /// One has more entries, and up to there they are the same.
+    /// One trace has more entries than the other. Their common entries are equal.
     Count {
         /// How many entries the first one has.
         expected: usize,
@@ -199,7 +200,7 @@ impl Trace {
         })
     }
 
-    /// Returns the entries of each ring that the run has used up. [`Step::Finish`] ends a ring.
+    /// Returns the entries of each ring that the run has used. [`Step::Finish`] ends a ring.
     pub fn rings(&self) -> impl Iterator<Item = &[Entry]> {
         let steps = &self.schedule.steps;
         self.entries.chunk_by(|one, next| {
@@ -208,7 +209,7 @@ impl Trace {
         })
     }
 
-    /// Adds an entry. In a free run, it joins events that follow one another.
+    /// Adds an entry. In a free run, entries for consecutive events are merged.
     pub(super) fn add(&mut self, entry: Entry) {
         if self.schedule.mode == Mode::Free
             && let Some(last) = self.entries.last_mut()

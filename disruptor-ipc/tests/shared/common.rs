@@ -1,4 +1,4 @@
-//! Other processes for tests: each is the test program again, which runs only a test `part`.
+//! Child processes for tests. Each child is a copy of the test binary that runs only the test `part`.
 
 use std::env;
 use std::fs;
@@ -13,7 +13,7 @@ use testkit::until;
 
 const PART: &str = "DISRUPTOR_TEST_PART";
 const FOLDER: &str = "DISRUPTOR_TEST_FOLDER";
-/// Long enough for any machine: tests end because something has happened.
+/// A timeout that is long enough for any machine. Passing tests never reach it.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the part that this process plays, if a test has started it.
@@ -21,7 +21,7 @@ pub(crate) fn played() -> Option<String> {
     env::var(PART).ok()
 }
 
-/// Returns the ring with this name in the directory of the test that has started this process.
+/// Returns the options for the named ring in the parent test's directory.
 pub(crate) fn options(name: &str) -> Options {
     Options::new(name).folder(env::var_os(FOLDER).expect("the test has set it"))
 }
@@ -76,7 +76,7 @@ impl Other {
         self.child.wait().expect("it ends");
     }
 
-    /// Stops the process, and waits until that has reached all its threads.
+    /// Stops the process, and waits until all of its threads have stopped.
     pub(crate) fn stop(&self) {
         self.signal("-STOP");
         until("all threads are stopped", || {
@@ -86,7 +86,7 @@ impl Other {
         });
     }
 
-    /// Sends the process a signal, as `kill` spells it.
+    /// Sends the process a signal, named as for the `kill` command.
     pub(crate) fn signal(&self, name: &str) {
         let sent = Command::new("kill").args([name, &self.child.id().to_string()]).status();
         assert!(sent.expect("it runs").success());

@@ -1,4 +1,4 @@
-//! What downstream stages get from a stage whose process has died.
+//! Tests which events downstream stages receive when a stage's process has died.
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver};
@@ -97,7 +97,7 @@ fn skipped_filter_withholds_what_it_had_withheld_and_nothing_more() {
         check.kill();
         test.pass(4..6);
         let (running, booked) = test.start_book();
-        // Later laps use the marks of the withheld events again.
+        // Later laps of the ring reuse the marks of the withheld events.
         test.pass(6..200);
         drop(test.producer);
         running.join().expect("no stage fails");
@@ -191,7 +191,7 @@ fn refused_restart_leaves_the_stage_skipped() {
     });
 }
 
-/// Nothing holds back the producer for it any more, so it would read slots that are being written.
+/// A released poller no longer gates the producer, so it would read slots that are being written.
 #[test]
 fn released_poller_does_not_come_back() {
     within("released poller does not come back", || {
@@ -236,7 +236,7 @@ fn skipped_poller_comes_back_where_the_skipping_ends() {
     });
 }
 
-/// Downstream stages would get what it had half written.
+/// Downstream stages would see the stage's half-written data.
 #[test]
 fn stage_that_writes_cannot_be_skipped() {
     let folder = folder();

@@ -1,4 +1,4 @@
-//! An end is final, and it reaches every process.
+//! A stream that has ended can't be resumed, and every process sees the end.
 
 use std::sync::mpsc;
 use std::thread;

@@ -35,7 +35,8 @@ fn abandoned() -> (TempDir, Options, PathBuf) {
     (folder, options, file)
 }
 
-/// Resumes the ring as this pipeline, publishes a 4, and returns what the stage receives.
+/// Resumes the ring with this pipeline, publishes the value 4, and returns the events that the stage
+/// receives.
 macro_rules! resume {
     ($pipeline:ident, $options:expr) => {{
         let (sends, seen) = std::sync::mpsc::channel();
@@ -111,7 +112,7 @@ fn file_of_another_user_is_used_only_if_that_user_is_trusted() {
     });
 }
 
-/// `disruptor ring clean` may run at any time, also while a supervisor restarts the producer.
+/// `disruptor ring clean` may run at any time, even while a supervisor is restarting the producer.
 #[test]
 fn ring_is_never_removed_from_under_a_restarted_producer() {
     within("removals beside restarts", || {

@@ -125,7 +125,7 @@ fn so_does_a_closure_between_fused_stages_wherever_the_thread_dies() {
         pipeline.create(Options::new("bank").folder(folder.path())).expect("created");
     let mut published = 0;
     for dies in ["closure", "after", "closure", "before", "after", "closure", "closure"] {
-        // Equal events, so that only their position tells them apart.
+        // The events are equal, so only their positions distinguish them.
         producer.publish_each(4, |slot, _| *slot = 7).expect("open");
         published += 4;
         Other::start(&format!("{dies} 7"), folder.path()).child.wait().expect("it dies");

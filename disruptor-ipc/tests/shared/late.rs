@@ -7,7 +7,7 @@ use disruptor_ipc::{Elsewhere, Error, Late, Observer, Options, Owner, Processes,
 use disruptor_pipeline::{JoinError, Poll, disruptor};
 use testkit::within;
 
-/// Long enough for a poll, and short enough for a test that waits for nothing.
+/// Long enough for one poll, and short enough for tests that expect a timeout.
 const SHORT: Duration = Duration::from_millis(20);
 
 disruptor! {
@@ -26,7 +26,7 @@ disruptor! {
     < work -> read >
 }
 
-/// Plays a part in its own process. Without the environment it does nothing.
+/// The entry point of a child process. Does nothing unless the environment names a part.
 #[test]
 fn part() {
     let work = |_: &u64, _: i64, _: bool| {};
@@ -69,7 +69,7 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         let (mut producer, running) = line.create(&place).expect("it is free");
         let ring = Ring::open(&place).expect("it is there");
         let mut late = || loop {
-            // Until `first` has a whole ring to handle, a slow `second` may be in the way, too.
+            // Until the backlog of `first` is a full ring, a slow `second` may also be blocking the producer.
             let is_full = ring.snapshot().stages[0].backlog == 8;
             if let (Err(error), true) = (producer.publish_within(SHORT, |event| *event = 1), is_full) {
                 return ring.explain(error);
@@ -103,7 +103,7 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         assert_eq!(only(&late.waits_for), (Some("first"), pid, Status::Dead));
         let Late { error: JoinError::Overdue(overdue), .. } = late else { panic!("it still runs") };
 
-        // Another error has nothing to do with a process.
+        // An error other than a timeout isn't attributed to any process.
         let closed = producer.publish_within(SHORT, |_| {}).map_err(|error| ring.explain(error));
         let closed = closed.expect_err("it drains");
         assert!(closed.waits_for.is_empty() && closed.to_string().contains("told to drain"), "{closed}");

@@ -268,7 +268,7 @@ fn tap_that_is_too_large_is_refused() {
     }
 }
 
-/// Holds back the tap in its own process, and reads nothing.
+/// Runs an observer in a child process that blocks the tap by never reading.
 #[test]
 fn part() {
     if crate::common::played().is_some() {

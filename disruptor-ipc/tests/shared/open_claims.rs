@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use testkit::within;
 
 disruptor! {
-    /// The stage parks at once, so that a lost wake-up hangs.
+    /// The stage parks immediately, so that a lost wake-up makes the test hang.
     struct Numbers;
     event: u64;
     ring: 8;
@@ -20,7 +20,7 @@ disruptor! {
     < read >
 }
 
-/// Runs the producers, and does what the test says.
+/// Runs the producers, and executes the test's commands.
 #[test]
 fn part() {
     let Some(part) = played() else { return };

@@ -94,7 +94,7 @@ fn print(trade: &Trade, sequence: i64, _: bool) {
     println!("{sequence}: {} {} {}", trade.number, trade.doubled, trade.text);
 }
 
-/// Plays a part in its own process. Without the environment it does nothing.
+/// The entry point of a child process. Does nothing unless the environment names a part.
 #[test]
 fn part() {
     match played().as_deref() {
@@ -120,7 +120,8 @@ fn part() {
         }
         Some("half a grade") => {
             let grade = |_: &u64, grade: &mut Grade| {
-                // SAFETY: there is no valid value in between, but this process dies before it could read one.
+                // SAFETY: the value is temporarily invalid, but this process dies before it can read the
+                // value.
                 unsafe { std::ptr::from_mut(grade).cast::<u8>().write(99) };
                 println!("half written");
                 std::thread::sleep(LIMIT);
@@ -251,7 +252,7 @@ fn restarted_producer_goes_on_behind_the_last_published_event() {
     });
 }
 
-/// Creates a ring for `Trades` whose `book` runs in another process, and waits for that.
+/// Creates a ring for `Trades`, and waits until its `book` stage is running in another process.
 fn with_book(
     folder: &std::path::Path,
     then: OnDeath,
@@ -351,7 +352,7 @@ fn death_of_a_stage_that_ends_the_pipeline_names_its_process() {
         let (mut producer, running, mut book) = with_book(folder.path(), OnDeath::End);
         book.kill();
         let closed = loop {
-            // Once the ring is full, this waits until the death is noticed.
+            // Once the ring is full, this blocks until the producer detects that the other process has died.
             if let Err(closed) = producer.publish(|_| {}) {
                 break closed;
             }
@@ -414,7 +415,7 @@ fn death_of_a_producer_that_ends_the_pipeline_names_its_process() {
     });
 }
 
-/// Each has a ring of its own, so that the death of one leaves no gap in the events of the others.
+/// Each producer has its own ring, so a producer's death leaves no gap in the other producers' events.
 #[test]
 fn one_thread_reads_several_producer_processes_and_keeps_the_order_of_each() {
     within("one thread reads several producer processes and keeps the order of each", || {
@@ -488,7 +489,7 @@ fn ring_that_was_given_up_before_the_first_event_is_replaced() {
         let trades = || Trades { double: double as Double, book: Elsewhere }.pipeline();
         drop(trades().create(&options).expect("it is free"));
         assert_eq!(Ring::list_in(folder.path()).expect("a folder"), ["trades"]);
-        // It stays open, which must not keep the ring from being replaced.
+        // The inspector stays open. That must not prevent replacing the ring.
         let inspector = Ring::open(&options).expect("it is there");
         while inspector.owners().iter().any(|owner| owner.status.is_alive()) {
             std::thread::yield_now();

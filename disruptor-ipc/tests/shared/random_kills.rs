@@ -20,12 +20,12 @@ struct Item {
     left: u64,
     right: u64,
     sum: u64,
-    /// Written last by the producer, so that it reveals a half-written item.
+    /// The producer writes this field last, so it reveals a half-written item.
     seal: u64,
 }
 
 disruptor! {
-    /// Stages park at once, so that a lost wake-up hangs.
+    /// Stages park immediately, so that a lost wake-up makes the test hang.
     struct Wide;
     event: Item;
     ring: 16;
@@ -84,7 +84,8 @@ fn part() {
         let (mut producer, source) = (producer.clone(), random(u64::MAX));
         let write = move |(item, number): (&mut Item, u64)| {
             (item.source, item.number) = (source, number);
-            // Lets the other producer overtake, and lets kills land inside the claim.
+            // Yield, so that the other producer can overtake, and so that kills can happen while the claim is
+            // open.
             thread::yield_now();
             item.seal = source ^ number;
         };
@@ -98,7 +99,7 @@ fn part() {
     drop(running.join());
 }
 
-/// Kills ten processes, and then the producers for good.
+/// Kills ten processes, and finally kills the producers without restarting them.
 fn round() {
     let folder = folder();
     let options = Options::new("wide").folder(folder.path()).wait(LIMIT).stages(["last"]);
@@ -129,7 +130,7 @@ fn round() {
             flows();
         }
         parts[index] = Other::start(PARTS[index], folder.path());
-        // Otherwise the next kill may meet a process that is still starting.
+        // Otherwise the next kill may hit a process that is still starting.
         if random(2) == 0 {
             flows();
         }

@@ -19,7 +19,7 @@ disruptor! { struct Source; event: Order; ring: 16; read(&*) { poll: release }; 
 
 const SOURCES: usize = 3;
 
-/// Publishes until it reads a line, and then prints how many events its ring has had.
+/// Publishes until it reads a line of input, and then prints the total number of events in its ring.
 #[test]
 fn part() {
     let Some(name) = played() else { return };

@@ -27,7 +27,7 @@ fn stages(snapshot: &Snapshot) -> String {
     format!("{} of {}: {}", snapshot.published, snapshot.ring, stages.collect::<Vec<_>>().join(", "))
 }
 
-/// Returns the metrics whose values don't depend on chance.
+/// Returns the metrics whose values are deterministic.
 fn metrics(monitor: Monitor) -> String {
     let (mut registry, mut text) = (Registry::default(), String::new());
     registry.register_collector(Box::new(Metrics::from(monitor)));
@@ -50,7 +50,7 @@ macro_rules! read {
     }};
 }
 
-/// Runs `tally` and `there` in its own process. Without the environment it does nothing.
+/// Runs `tally` and `there` in a child process. Does nothing unless the environment names a part.
 #[test]
 fn part() {
     if played().is_none() {

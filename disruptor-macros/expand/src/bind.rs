@@ -71,7 +71,7 @@ pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
     let without_type = |args: &Vec<Arg>| {
         names_fields(args) && !body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields)
     };
-    // A handler that is a field of a named pipeline needs the types of its arguments in the list.
+    // If a handler is a field of a named pipeline, its argument list must give the argument types.
     let untyped = |args: &Vec<Arg>| {
         let open = body.named.as_ref().is_some_and(|named| named.handler_fields.contains(&clause.name));
         open && args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), kind: None, .. }))

@@ -6,7 +6,7 @@
 //! first. The tokens generated before a word must therefore not depend on anything after that word:
 //!
 //! - The clauses are in source order. The structs, the errors and the value follow them.
-//! - Every entry of a list begins with the same tokens. So does an empty entry at the end of the list.
+//! - Every entry of a list begins with the same tokens, including an empty entry at the end of the list.
 //! - An unrecognized word generates as many tokens as a recognized word. `#[cfg(any())]` hides the former,
 //!   and `#[cfg(all())]` shows the latter.
 
@@ -36,7 +36,8 @@ pub fn for_editor(
     let mut context = Context { body: &body, chains: vec![], stages: vec![], handlers: vec![] };
     let clauses = context.clauses(written);
     for stage in &mut plan.stages {
-        // The name refers to a function. If a field had the same location, an editor couldn't rename it.
+        // The name refers to a function. If a field had the same span, an editor couldn't rename the
+        // function.
         let clause = body.stages.iter().find(|clause| clause.name == stage.name);
         stage.name = match clause {
             _ if context.handler_source(&stage.name) == HandlerSource::Function => {
@@ -170,7 +171,7 @@ fn slot(value: &[TokenTree]) -> TokenStream {
     let kind: TokenStream = value[..equals].iter().cloned().collect();
     let kind = match value[..equals].last() {
         None => code("_", &[]),
-        // `Type` doesn't exist, but an editor reports nothing about an unknown type.
+        // `Type` doesn't exist, but editors don't report unknown types.
         Some(last) if is_punct(last, ':') => code("$0 Type", &[&kind]),
         Some(_) => kind,
     };

@@ -146,7 +146,8 @@ fn hygienic_at(name: &str, place: Span) -> Ident {
     Ident::new(name, Span::mixed_site().located_at(place))
 }
 
-/// Returns the span for generated code around a user's expression: rustc reports errors in it there.
+/// Returns the span for generated code around a user's expression. rustc reports errors in that code at the
+/// expression.
 fn call_site_at(place: Span) -> Span {
     Span::call_site().located_at(place)
 }

@@ -62,7 +62,8 @@ pub(super) fn listed(
         passes.push(part.pass);
         picked.extend(part.picked);
     }
-    // If the handler doesn't fit, rustc shows the bound that it breaks. This span makes it show the list.
+    // If the handler doesn't match, rustc shows the unsatisfied bound. This span makes rustc point at the
+    // argument list.
     let list = Span::mixed_site().located_at(clause.list.unwrap_or(handler.span));
     let (declared, listed) = (
         Ident::new("disruptor_check", list),
@@ -74,8 +75,8 @@ pub(super) fn listed(
         pointers.push(pointer);
         if let Some(Field { parameter, bounded: with_bounds, written, .. }) = field {
             bounded.push(with_bounds);
-            // The list may contain an unsized type, which no field has. The check reports that better than a
-            // bound here.
+            // The list may contain an unsized type, which no field can have. The check gives a better error
+            // than a bound would here.
             let unsized_too = written.as_ref().map(|_| quote_mixed!(: ?__disruptor::Sized));
             parameters.push(quote_mixed!(#parameter #unsized_too));
         }

@@ -41,9 +41,9 @@ type Bounds = (Vec<Ident>, TokenStream);
 /// A handler that the program passes when it creates the pipeline.
 struct Field<'a> {
     name: &'a Ident,
-    /// The type parameter in the public struct, where no type of the user can clash with it.
+    /// The type parameter's name in the public struct, where it can't clash with the user's types.
     readable_type: Ident,
-    /// The type parameter everywhere else, with a name that clashes with nothing.
+    /// The type parameter's name in all other places, chosen to avoid clashes.
     kind: Ident,
     /// The index of the stage in the plan.
     id: usize,
@@ -102,7 +102,7 @@ pub(super) fn for_editor(
 ) -> TokenStream {
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
-    // These bounds refer to no item that exists only in the expansion for rustc.
+    // These bounds avoid items that exist only in the expansion for rustc.
     let bounds = |field: &Field<'_>| plain_bounds(body, plan, field);
     let implementation = implementation(named, body, plan, &fields, &TokenStream::new(), (&value, &bounds));
     quote!(#words #implementation)
@@ -394,7 +394,7 @@ fn first_waits(body: &Body, plan: &ExpansionPlan) -> Option<TokenStream> {
             waits.push(wait(body.settings.producer_wait.as_ref()));
             continue;
         };
-        // A fused stage doesn't wait: it follows another stage on the same thread.
+        // A fused stage never waits, because it runs after another stage on the same thread.
         if plan.stages[id].previous_on_thread.is_none() {
             let clause = clauses.get(&plan.stages[id].name.to_string());
             let own = clause.and_then(|clause| clause.options.wait.as_ref());

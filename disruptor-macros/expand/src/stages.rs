@@ -60,7 +60,7 @@ pub(super) fn stages(
         Some(_) => quote!(collected_beside),
     };
     let given = given.map(|given| quote!(#given,));
-    // This name differs from every field, as a stage may also be called `plan`.
+    // Use a name that differs from every field name, because a stage may be called `plan`.
     let runtime_plan = local("plan");
     let mut barriers = vec![hygienic("After"), hygienic("Head")];
     if plan.stages.iter().any(|stage| stage.workers.is_some()) {

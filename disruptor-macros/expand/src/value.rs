@@ -61,8 +61,8 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     }
     let unused_exprs: Vec<_> = body.unused_exprs.iter().map(unused_value).collect();
     let input = input(body);
-    // clippy would replace a factory, `|| f()`, with `f`. But the macro would treat `f` as the handler
-    // itself.
+    // clippy would suggest replacing the factory `|| f()` with `f`, but the macro would then treat `f` as the
+    // handler itself.
     let made = body.stages.iter().any(StageClause::is_factory);
     let lint = made.then(|| quote!(#[allow(clippy::redundant_closure)]));
     // SAFETY of what is emitted: `bind` has created the stages as they are declared. The user's expressions
@@ -329,7 +329,7 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
         _ => false,
     });
     let written = first.to_string();
-    // Prefers names of the same kind: words are lower-case, types aren't.
+    // Prefer names of the same kind. Keywords are lower-case, and type names are capitalized.
     let is_type = |name: &str| name.starts_with(char::is_uppercase);
     let (mut same_case, mut other_case) = (vec![], vec![]);
     for name in names {

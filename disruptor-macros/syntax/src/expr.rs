@@ -1,4 +1,4 @@
-//! Expressions, kept as tokens, and the few questions that the macro answers without parsing them.
+//! Expressions, which are kept as tokens, and a few checks that work without parsing them.
 
 use proc_macro2::{Delimiter, Punct, Spacing, Span, TokenStream, TokenTree};
 

@@ -237,15 +237,15 @@ pub const WAITS_WITH_FIELDS: &[&str] =
 /// The policies for errors that a declaration can use without a path.
 pub const POLICIES: &[&str] = &["Stop", "Skip", "Withhold", "Retry"];
 
-/// The words for error policies, each with the runtime's item that it means.
+/// The keywords for error policies, each with the corresponding runtime item.
 pub const POLICY_WORDS: &[(&str, &str)] =
     &[("stop", "Stop"), ("skip", "Skip"), ("withhold", "Withhold"), ("retry", "retry")];
 
-/// The words for `overflow`, each with the variant of the runtime's `Overflow` that it means.
+/// The keywords for `overflow`, each with the corresponding variant of the runtime's `Overflow`.
 pub const OVERFLOW_WORDS: &[(&str, &str)] =
     &[("block", "Block"), ("error", "Error"), ("drop_newest", "DropNewest")];
 
-/// The words for `poll`, each with the variant of the runtime's `OnDrop` that it means.
+/// The keywords for `poll`, each with the corresponding variant of the runtime's `OnDrop`.
 pub const POLL_WORDS: &[(&str, &str)] = &[("release", "Release"), ("end", "End")];
 
 /// Returns the row with this name.

@@ -2,7 +2,7 @@
 
 /// Returns the candidate closest to the written word, if one is close enough to be a likely correction.
 pub fn closest<'a>(written: &str, candidates: &[&'a str]) -> Option<&'a str> {
-    // In a name of one or two letters, one changed letter is more likely another name than a typo.
+    // For a name of one or two letters, a one-letter difference is more likely a different name than a typo.
     let most = match written.chars().count() {
         0..=2 => 0,
         length => (length / 3).max(1),

@@ -356,7 +356,7 @@ impl StageClause {
         }
     }
 
-    /// Returns the handler. Without one in the clause, that is the stage's name.
+    /// Returns the handler. If the clause has no handler, returns the stage's name.
     pub fn handler(&self) -> Expr {
         let by_name = || Expr {
             tokens: TokenStream::from(TokenTree::Ident(self.name.clone())),

@@ -229,7 +229,8 @@ mod tests {
         graph.add_access(unmarshal, Access::write(Target::Field("order".into())));
         let plan = check(&graph).unwrap();
         let drawing = Drawing::from_plan(&graph, &plan).of_pipeline("orders", 1 << 16, Producers::Multi);
-        // The two number their stages differently. Flowcharts show these numbers, the text does not.
+        // The two drawings number their stages differently. Flowcharts show these numbers, but the text
+        // drawing does not.
         assert_eq!(drawing.text(), ORDERS.to_text());
     }
 

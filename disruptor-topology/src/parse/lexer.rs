@@ -129,7 +129,8 @@ impl Lexer<'_> {
         raw
     }
 
-    /// Whether white space and the `>` of an arrow come next. Another `>` must come later, to end the chain.
+    /// Whether the next characters are white space and an arrow's `>`. This requires a later `>` that ends
+    /// the chain.
     fn head_is_apart(&self) -> bool {
         let mut ahead = self.clone();
         if ahead.take_while(&char::is_whitespace) == 0 || ahead.chars.next() != Some('>') {

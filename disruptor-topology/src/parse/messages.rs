@@ -23,7 +23,7 @@ pub(super) fn no_chain(body: &Range<usize>) -> Finding {
 pub(super) fn expected_chain(place: &Range<usize>, text: &str) -> Finding {
     let inner = text.trim_end_matches(|c: char| c == '>' || c.is_whitespace());
     let suggestion = format!("< {inner} >");
-    // The help doesn't repeat a long text, and suggests nothing that would be wrong again.
+    // The help doesn't quote long text, and doesn't suggest a fix that would also be invalid.
     let help = if text.chars().count() <= 60 && parser::parse(&suggestion).1.is_empty() {
         format!("put it between `<` and `>`, as in `{suggestion}`")
     } else {

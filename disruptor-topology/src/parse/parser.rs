@@ -75,7 +75,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Drops the rest of the text. A group that is open now only looks unclosed, so nothing more is reported.
+    /// Discards the rest of the text. Nothing more is reported, because any open group would falsely appear
+    /// unclosed.
     fn give_up(&mut self) {
         self.gave_up = true;
         self.tokens.truncate(self.at);
@@ -279,8 +280,8 @@ impl<'a> Parser<'a> {
                 Some(Kind::LeftParen) => {
                     let group = self.tokens[self.at].range.clone();
                     self.report(messages::fused_group(&plus.range, &group));
-                    // The sequence reads the group next. It needs an arrow before a group, so the `+` becomes
-                    // one.
+                    // The caller parses the group next, and expects an arrow before it, so treat the `+` as
+                    // an arrow.
                     self.at -= 1;
                     self.tokens[self.at].kind = Kind::Arrow;
                     break;

@@ -24,7 +24,7 @@ fn subject<'a>(one: &'a Access, other: &'a Access) -> Option<&'a str> {
     }
 }
 
-/// Finds stages whose own list has a part of the event twice, and writes it at least once.
+/// Finds stages whose access list names a part of the event twice, at least once for writing.
 pub(crate) fn within(graph: &Graph) -> Vec<Finding> {
     let mut findings = Vec::new();
     for stage in graph.stages() {

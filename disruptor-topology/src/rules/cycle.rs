@@ -130,7 +130,7 @@ fn back_edges(direct: &Relation) -> Vec<(usize, usize)> {
     back
 }
 
-/// Returns a shortest path with both its ends. If there are several, it has the smallest ids.
+/// Returns a shortest path, including both ends. Ties are broken in favor of the smallest ids.
 fn shortest(direct: &Relation, from: usize, to: usize) -> Vec<usize> {
     let mut before: Vec<Option<usize>> = vec![None; direct.len()];
     let mut met = vec![from];
@@ -189,8 +189,7 @@ mod tests {
 
     #[test]
     fn a_cycle_that_two_edges_close_is_reported_once() {
-        // Both `d -> a` and `g -> d` lead back on the search's path, and the same cycle is the shortest for
-        // both.
+        // Both `d -> a` and `g -> d` are back edges, and they have the same shortest cycle.
         let body = "< a -> b -> c -> d -> e -> f -> g > < a -> g -> d -> a >";
         assert_eq!(spelt(body), ["a -> g -> d -> a"]);
         assert_eq!(spelt("< a -> b -> a -> b -> a >"), ["a -> b -> a"]);

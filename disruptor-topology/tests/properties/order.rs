@@ -90,11 +90,13 @@ proptest! {
             with(Code::Cycle, &findings).map(|finding| edges(finding, &arrows)).collect();
 
         for (cycle, finding) in cycles.iter().zip(with(Code::Cycle, &findings)) {
-            // Each arrow starts where the one before it ends, and the first one where the last ends.
+            // Each arrow starts where the previous arrow ends, and the first arrow starts where the last
+            // arrow ends.
             let next = cycle.iter().cycle().skip(1);
             prop_assert!(cycle.len() > 1 && cycle.iter().zip(next).all(|(one, next)| one.1 == next.0));
             let mut met: Vec<_> = cycle.iter().map(|arrow| arrow.0).collect();
-            // The first place is the arrow to remove. The text starts with the smallest stage.
+            // The first location is the arrow to remove. The message starts with the stage that has the
+            // smallest id.
             let smallest = (0..met.len()).min_by_key(|&at| met[at]).unwrap_or_default();
             met.rotate_left(smallest);
             let spelt: Vec<_> = met.iter().chain(&met[..1]).map(|stage| format!("s{stage}")).collect();

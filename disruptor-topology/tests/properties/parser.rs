@@ -1,4 +1,4 @@
-//! Properties of the parser: it reads every valid body, and finds an error in every other.
+//! Properties of the parser. It accepts every valid body, and reports an error for every invalid body.
 
 use std::fmt;
 

@@ -115,7 +115,8 @@ fn argument(written: &[TokenTree]) -> TokenStream {
     code(template, &[&field, &code(given, &[]), &kind])
 }
 
-/// Generates the handler. A generic function tells a closure the types of its parameters.
+/// Generates the handler. It is passed to a generic function, so that a closure's parameter types are
+/// inferred.
 fn typed(count: usize, value: &[TokenTree]) -> TokenStream {
     let handler = completed(value);
     let Some(parameters) = Expr::of(value).and_then(|value| value.parameters()) else { return handler };

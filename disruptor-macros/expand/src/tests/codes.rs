@@ -5,7 +5,8 @@ use std::path::Path;
 
 use disruptor_topology::Code;
 
-/// Returns a part of the message that only this error has, or `None` if no declaration can have the error.
+/// Returns a message fragment that is unique to this error, or `None` if no declaration can trigger the
+/// error.
 fn message(code: Code) -> Option<&'static str> {
     Some(match code {
         Code::TooManyStages => "and at most 64 are supported",

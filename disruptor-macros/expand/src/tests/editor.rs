@@ -54,7 +54,7 @@ fn expansion(declaration: &str) -> TokenStream {
 fn flatten(tokens: TokenStream, flat: &mut Vec<(String, bool)>) {
     for token in tokens {
         let TokenTree::Group(group) = token else {
-            // `#[cfg(any())]` hides a word without a meaning. It is as long as `#[cfg(all())]`.
+            // `#[cfg(any())]` hides an unrecognized word. It has the same length as `#[cfg(all())]`.
             let text = token.to_string().replace("any", "all");
             flat.push((text, !token.span().byte_range().is_empty()));
             continue;
@@ -71,7 +71,7 @@ fn flatten(tokens: TokenStream, flat: &mut Vec<(String, bool)>) {
     }
 }
 
-/// Collects the ends of the tokens after which somebody may type a word.
+/// Collects the positions after tokens at which a user may type a word.
 fn places(tokens: TokenStream, places: &mut Vec<usize>) {
     for token in tokens {
         match token {

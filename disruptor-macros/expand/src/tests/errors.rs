@@ -106,7 +106,7 @@ fn clear_with_a_taken_name_or_a_wrong_value_is_an_error() {
         "the closure of stage `clear` has 2 parameters, but is called with `(&mut *)`",
         "1 parameter",
     );
-    // A pipeline without a last stage has one error, not a second one about `clear`.
+    // A pipeline without a last stage gets one error, and no additional error about `clear`.
     assert_eq!(errors("clear: f; < a -> b -> a >").len(), 1);
     assert_eq!(errors("clear: f; < a -> >").len(), 1);
 }

@@ -108,7 +108,7 @@ fn a_named_pipeline_with_a_poller() {
     insta::assert_snapshot!(pretty_items(declaration));
 }
 
-/// After a poller is released, its followers wait for the poller's upstreams, which must then wake them.
+/// After a poller is released, its downstream stages wait for its upstream stages, which must then wake them.
 #[test]
 fn followers_of_a_released_poller_wait_for_its_upstreams() {
     let squeezed = |declaration: &str| {

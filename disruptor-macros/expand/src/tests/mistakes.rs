@@ -53,7 +53,7 @@ const BROKEN: &[&str] = &[
     "a = m1; b { core: m2, wait: m3 } = m4; < a + b > < x -> b > < a + c >",
 ];
 
-/// Returns each marker of a declaration, with how often the expansion contains it at its location.
+/// Returns each marker of a declaration, and how often it appears in the expansion with its original span.
 fn kept(declaration: &str) -> Vec<(String, usize)> {
     let mut markers = vec![];
     collect(declaration.parse().expect(declaration), &mut markers);

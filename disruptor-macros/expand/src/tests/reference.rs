@@ -191,7 +191,7 @@ fn spans() -> Vec<String> {
     spans
 }
 
-/// Removes from a message what differs from case to case: quoted code, numbers and plurals.
+/// Removes the variable parts of a message: quoted code, numbers and plurals.
 fn without_details(message: &str) -> String {
     let quotes = message.split('`').enumerate();
     let text: String = quotes.map(|(at, part)| if at % 2 == 0 { part } else { "`…`" }).collect();

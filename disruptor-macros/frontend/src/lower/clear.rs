@@ -14,7 +14,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
         report.error(name.span(), text, "give that stage another name");
     }
     if taken || (last.is_empty() && body.unordered_stages.is_empty()) {
-        // Chains that form a cycle have no last stage, which is reported elsewhere.
+        // Chains that form a cycle have no last stage. The cycle is reported elsewhere.
         body.unused_exprs.push(handler);
         return;
     }

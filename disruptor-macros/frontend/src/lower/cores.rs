@@ -5,12 +5,13 @@ use proc_macro2::Ident;
 
 use super::Lowered;
 
-/// Reports two threads on one core, because each would wait for the other's time slices.
+/// Reports two threads that are pinned to the same core, because they would compete for its time slices.
 pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     let id = |name: &Ident| lowered.graph.stage_named(&name.to_string());
     let mut pinned: Vec<(&Ident, &Expr, u128)> = vec![];
     for clause in &body.stages {
-        // `fusion` reports a core for a fused stage, and a shard needs several cores.
+        // Skip fused stages and shards. `fusion` reports a fused stage that has a core, and a shard needs
+        // several cores.
         let stage = id(&clause.name);
         let fused = lowered.fused.iter().any(|(_, second, _)| Some(*second) == stage);
         if let Some(place) = &clause.options.core

@@ -26,7 +26,7 @@ pub(super) fn check(body: &Body, report: &mut Report) {
     }
 }
 
-/// Returns the captured variable if adding to it is all that the closure does with it.
+/// Returns the captured variable if the closure only adds to it and never reads it.
 fn lost_total(closure: &Closure, clause: &StageClause) -> Option<Ident> {
     let mut references = vec![];
     for (at, parameter) in closure.parameters.iter().enumerate() {

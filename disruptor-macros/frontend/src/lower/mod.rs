@@ -80,7 +80,7 @@ pub(crate) fn lower(body: &Body) -> Lowered {
     for clause in &body.stages {
         lowered.stage(&clause.name);
     }
-    // `input` is checked only if it is known which fields are written, and where.
+    // Check `input` only if we know which stages write which fields.
     if let Some(input) = &body.settings.input
         && !body.stages.iter().any(|stage| stage.has_error)
         && lowered.stages.len() == placed
@@ -88,7 +88,7 @@ pub(crate) fn lower(body: &Body) -> Lowered {
         lowered.graph.set_input(field_names(input));
     }
     let clauses = clauses(body);
-    // A stage that is in no chain gets only that error, and none about its accesses.
+    // For a stage that is in no chain, report only that error, and skip errors about its accesses.
     for id in lowered.graph.stages().take(placed) {
         lowered.accesses(id, clauses.get(&lowered.stages[id.index()].to_string()));
     }

@@ -28,7 +28,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
     }
 }
 
-/// Returns the polled stages, and those that wait on the producer or will do so when a poller is released.
+/// Returns the polled stages, and the stages that wait on the producer now or after a poller is released.
 fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> {
     let clause = |id: StageId| clauses.get(lowered.graph.name(id));
     let (mut found, mut open) = (vec![], plan.first_stages().to_vec());

@@ -47,7 +47,7 @@ fn mentions(body: &Body, see: &mut dyn FnMut(&Ident, &TokenStream)) {
     }
 }
 
-/// Returns what the key of a shard reads, in addition to the list of its stage.
+/// Returns what a shard's key reads, in addition to the stage's argument list.
 pub(super) fn access(shards: &Shards, clause: &StageClause) -> Option<(Access, Span)> {
     shards.workers(&clause.name)?;
     // `check` reports this key, so the topology shouldn't report the same access again.

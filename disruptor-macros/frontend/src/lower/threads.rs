@@ -26,8 +26,8 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
         polled += usize::from(is_polled);
         let alone = usize::from(is_polled);
         fusing.workers.push(workers.map_or(alone, |workers| workers.number().unwrap_or(1)));
-        // `timeout` depends on the wait of the thread's first stage, so a stage with a `timeout` must be the
-        // first.
+        // `timeout` depends on the wait strategy of the thread's first stage, so a stage with a `timeout`
+        // must come first.
         fusing.leads.push(
             options.is_some_and(|options| options.timeout.is_some() || !of_a_thread(options).is_empty()),
         );

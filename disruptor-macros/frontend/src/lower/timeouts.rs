@@ -40,7 +40,7 @@ fn never_times_out(wait: TokenStream) -> bool {
     if name == "TimeoutBlocking" || !WAITS.iter().any(|known| name == known) {
         return false;
     }
-    // `PhasedBackoff::before(…)` ends with the wait in its parentheses.
+    // `PhasedBackoff::before(…)` eventually falls back to the wait strategy in its parentheses.
     let before = tokens.any(|token| matches!(&token, TokenTree::Ident(method) if *method == "before"));
     match tokens.next() {
         Some(TokenTree::Group(last)) if before => never_times_out(last.stream()),

@@ -33,7 +33,7 @@ pub(super) fn check(body: &mut Body, report: &mut Report) {
                     format!("the closure of `{}` takes `{takes}`, but its list is `{listed}`", clause.name);
                 let help = format!("use the order of the list: `|{listed}|`");
                 report.error(clause.handler().parameter_list().unwrap_or(place), text, help);
-                // Any other error in this closure would only follow from the order of its parameters.
+                // Any other error in this closure would only be a consequence of the wrong parameter order.
                 clause.has_error = true;
                 break;
             }
@@ -84,7 +84,7 @@ fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
     report.error(place, text, help);
 }
 
-/// Returns true if the body may bind the name again, so that it means something else there.
+/// Returns true if the closure's body may shadow the name.
 fn is_bound_again(body: &[TokenTree], name: &Ident) -> bool {
     for (at, token) in body.iter().enumerate() {
         let bound = match token {

@@ -71,7 +71,7 @@ pub(super) fn outside(tokens: &[TokenTree], report: &mut Report) -> Vec<Ident> {
 /// Returns true for a clause that is a chain without its `<` or `>`: `a -> b`, `(a, b) -> c >`.
 pub(super) fn is_outside(clause: &[TokenTree]) -> bool {
     let arrow = |pair: &[TokenTree]| is_punct(&pair[0], '-') && is_punct(&pair[1], '>');
-    // A name with a list is a stage that has an arrow instead of `=`.
+    // A name followed by an argument list is a stage clause in which the user wrote an arrow instead of `=`.
     let listed = matches!(clause, [TokenTree::Ident(_), TokenTree::Group(_), ..]);
     match clause.windows(2).position(arrow).filter(|_| !listed) {
         Some(at) => position(&clause[..at], &ends_first).is_none(),

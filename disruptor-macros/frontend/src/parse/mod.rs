@@ -144,7 +144,7 @@ impl Tokens {
         Cut { open, inside, close: None }
     }
 
-    /// Returns true at the name of a clause, which terminates a chain that lacks its `>`.
+    /// Returns true if the next token is the name of a clause. That terminates a chain whose `>` is missing.
     fn is_clause(&self) -> bool {
         let names = |token: &TokenTree| matches!(token, TokenTree::Ident(_) | TokenTree::Group(_));
         if !matches!(self.all[self.at], TokenTree::Ident(_)) || !names(&self.all[self.at - 1]) {
@@ -170,7 +170,7 @@ impl Tokens {
         doubled || self.at > from && (is_joint(before, "-=|~>") || apart())
     }
 
-    /// Returns true at a `;` inside of a chain: the rest of the chain follows.
+    /// Returns true if the next token is a `;` that is followed by the rest of the chain.
     fn chain_continues(&self) -> bool {
         let rest = &self.all[self.at + 1..];
         let end = find(0..rest.len(), &|at| {
