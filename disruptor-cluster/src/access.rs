@@ -131,7 +131,7 @@ impl Access {
             (Some(certificate), Some(key)) => {
                 let chain = File("read `nats_certificate_file`", certificate, PEM).certificates()?;
                 let file = File("read `nats_key_file`", key, "name the certificate's key, in PEM format");
-                // The parser's error can quote the file.
+                // Discard the parser's error, because it can quote the key file.
                 let key = PrivateKeyDer::from_pem_slice(file.read()?.as_bytes());
                 let key = key.map_err(|_| file.error("it has no private key"))?;
                 config.with_client_auth_cert(chain, key).map_err(|error| file.error(error))

@@ -16,7 +16,7 @@ pub enum Error {
         /// The client's error.
         reason: String,
     },
-    /// NATS rejects this node or its request, and will until a setting is changed.
+    /// NATS rejects this node or its request, and will keep doing so until a setting is changed.
     #[error("cannot {action}: {reason}; {remedy}")]
     Refused {
         /// What the node tried to do.
@@ -119,7 +119,7 @@ pub enum Error {
     Promotion {
         /// The timeout.
         limit: Duration,
-        /// The node's state instead.
+        /// The state that the node was in instead.
         reason: String,
     },
     /// The stream can't be used.
@@ -138,7 +138,7 @@ pub enum Error {
         setting: &'static str,
         /// Its value.
         value: String,
-        /// What to write instead.
+        /// A hint that describes a valid value.
         remedy: &'static str,
     },
     /// The OS can't start a thread.

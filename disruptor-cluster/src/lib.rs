@@ -27,7 +27,7 @@ pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
 pub use settings::Settings;
 
-/// Compiles the programs of these pages.
+/// Compiles the examples in these documentation pages.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../../docs/operating/membership.md")]

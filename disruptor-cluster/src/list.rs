@@ -59,7 +59,7 @@ impl Cluster {
             list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
             for (name, slot) in &list.slots {
                 if let Content::Deleted(Some(id)) = slot.content {
-                    // It may have been written after the keys were read.
+                    // The tombstone may have been written after the keys were read.
                     list.tombstones.insert((name.clone(), id));
                 }
             }

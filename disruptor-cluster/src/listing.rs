@@ -57,7 +57,7 @@ pub enum Content {
     /// Nothing.
     #[default]
     Vacant,
-    /// This pipeline has the name.
+    /// The name belongs to this pipeline.
     Declared(Listing),
     /// The pipeline with this id was deleted. Earlier releases don't record the id.
     Deleted(Option<u64>),

@@ -108,7 +108,7 @@ impl Cluster {
 
     /// Repairs a stream, and returns what is still wrong with it.
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
-        // A missing or unresponsive stream is reported by its user.
+        // A missing or unresponsive stream is reported by the code that uses it.
         let mut info: Value = self.stream_info("check a stream", name).await.ok()??;
         let (has, wanted) = (info["config"]["num_replicas"].as_u64()? as usize, self.replicas());
         let config = &mut info["config"];

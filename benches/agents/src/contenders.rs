@@ -16,7 +16,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 pub(crate) struct Trade {
     pub(crate) price: u64,
     pub(crate) sent: u64,
-    /// What else a trade has.
+    /// Stands in for a trade's other fields.
     #[expect(dead_code, reason = "it gives the message its size")]
     pub(crate) other: [u64; 2],
 }
@@ -28,7 +28,7 @@ pub(crate) struct Load {
     pub(crate) batch: u64,
 }
 
-/// Returns million deliveries a second.
+/// Runs a contender and returns its rate in million deliveries a second.
 pub(crate) type Run = fn(&Load, u64) -> Result<f64, Box<dyn Error>>;
 
 const SLOTS: usize = 1 << 13;
@@ -190,7 +190,7 @@ pub(crate) fn ractor(load: &Load, messages: u64) -> Result<f64, Box<dyn Error>> 
     timed(load, messages, publishers, publish, || {
         for (actor, end) in actors.into_iter().zip(ends) {
             runtime.block_on(async {
-                // This stops the actor after all its messages.
+                // This stops the actor once it has handled all its messages.
                 actor.drain()?;
                 end.await.map_err(Box::<dyn Error>::from)
             })?;

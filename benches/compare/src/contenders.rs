@@ -17,9 +17,9 @@ pub struct Contender {
     pub name: &'static str,
     /// A description.
     pub about: &'static str,
-    /// The shapes that it can do.
+    /// The shapes that it supports.
     pub shapes: &'static [Shape],
-    /// The waits that it has. The first one is the default.
+    /// The wait strategies that it supports. The first is the default.
     pub waits: &'static [Waiting],
     pub(crate) run: fn(Shape, i64, Waiting) -> Outcome,
     /// Measures the contender's latencies. `None` if another contender from the same project already covers

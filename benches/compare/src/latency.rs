@@ -28,7 +28,7 @@ const SLOTS: usize = 1024;
 pub enum Kind {
     /// The time of a round trip over two rings.
     PingPong,
-    /// The time from the moment when an event was due until its stage gets it.
+    /// The time from an event's scheduled send time until the stage receives it.
     Load,
 }
 
@@ -86,7 +86,7 @@ impl Latencies {
         Self(Histogram::new_with_bounds(1, HOUR, 3).expect("bounds in order"))
     }
 
-    /// Adds a latency. Shorter ones count as a nanosecond, longer ones as an hour.
+    /// Records a latency, clamped to between one nanosecond and one hour.
     fn record(&mut self, latency: i64) {
         self.0.saturating_record(latency.max(1) as u64);
     }

@@ -31,7 +31,7 @@ impl Cores {
 }
 
 fn pin(core: CoreId) {
-    // `apart` has checked that this works.
+    // `apart` has already checked that pinning works.
     core_affinity::set_for_current(core);
 }
 

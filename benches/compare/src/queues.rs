@@ -66,7 +66,7 @@ pub(crate) trait Queue: Sized + 'static {
     /// Receives a value if there is one.
     fn try_take<T: Copy + Send + 'static>(receiver: &mut Self::Receiver<T>) -> Option<T>;
 
-    /// Receives all values that are there. Returns how many there were.
+    /// Receives all available values, and returns their count.
     fn take<T: Copy + Send + 'static>(receiver: &mut Self::Receiver<T>, each: impl FnMut(T)) -> usize;
 }
 

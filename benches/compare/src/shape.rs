@@ -100,11 +100,11 @@ impl FromStr for Shape {
     }
 }
 
-/// The slots of a ring or queue for a single stage or for several producers.
+/// The size of a ring or queue in shapes with a single stage or with several producers.
 pub(crate) const LARGE: usize = 1 << 16;
-/// The slots if there are several stages.
+/// The ring size in shapes with several stages.
 pub(crate) const SMALL: usize = 8192;
-/// The slots for long arrays.
+/// The ring size in the long-array shape.
 pub(crate) const FEW: usize = 1024;
 
 /// What a thread does while there is nothing to do.

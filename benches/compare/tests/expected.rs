@@ -60,13 +60,13 @@ fn a_wrong_result_is_noticed() {
 #[test]
 fn every_shape_is_checked() {
     for (source, shapes) in [
-        // One macro makes two of its four shapes.
+        // One macro generates two of this file's four shapes.
         (include_str!("../src/own/single.rs"), 3),
-        // One macro makes both of its shapes.
+        // One macro generates both of this file's shapes.
         (include_str!("../src/own/apart.rs"), 1),
         (include_str!("../src/own/arrays.rs"), 1),
         (include_str!("../../../examples/throughput/topologies.rs"), 5),
-        // One function makes all of its shapes.
+        // One function implements all of this file's shapes.
         (include_str!("../src/limit/unicast.rs"), 1),
         (include_str!("../src/limit/chains.rs"), 3),
         (include_str!("../src/limit/multi.rs"), 1),

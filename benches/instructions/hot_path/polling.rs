@@ -9,7 +9,7 @@ use instructions::{EVENTS, RING};
 
 use crate::counted;
 
-/// Polls the only event that is there.
+/// Polls the single available event.
 macro_rules! polled {
     ($poller:expr, $sum:expr) => {
         $poller.poll(|event, _, _| $sum += *event).expect("it is open")
@@ -27,7 +27,7 @@ macro_rules! counted_polls {
             $($chain)*
         };
         let (mut producer, running, mut pollers) = pipeline.spawn_with_pollers().expect("it starts");
-        // The first sum is that of the other stages, the second that of `last`.
+        // The first sum belongs to the other stages, and the second sum to `last`.
         let mut sums = [0, 0];
         for number in 0..EVENTS {
             producer.publish(|event| *event = number).expect("it is open");

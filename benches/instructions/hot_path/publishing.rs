@@ -1,4 +1,4 @@
-//! The cost of an event for its producer.
+//! The producer's cost per event.
 
 use std::hint::black_box;
 use std::io::{Read, pipe};

@@ -1,4 +1,4 @@
-//! The cost of an event, and of a batch, on the thread of a stage.
+//! The cost per event and per batch on a stage's thread.
 //!
 //! Each bench runs two identical pipelines at once, the second with more events. Subtracting their counts
 //! cancels out a thread's fixed costs. No stage waits while it is being counted, because it is blocked until
@@ -15,7 +15,7 @@ use disruptor_pipeline::{Handler, HandlerResult, Monitor, Sequence, disruptor};
 use gungraun::{library_benchmark, library_benchmark_group};
 use instructions::{EVENTS, RING, SMALL};
 
-/// Returns the sum of all events. Each event is its own sequence.
+/// Returns the sum of all events. Each event's value equals its sequence.
 fn sum(events: u64) -> u64 {
     events * (events - 1) / 2
 }
@@ -66,7 +66,7 @@ impl Held {
     }
 }
 
-/// Waits for the release. A held stage calls this when it starts.
+/// Blocks until the stage is released. A blocked stage calls this when it starts.
 fn wait_for(mut release: PipeReader) {
     release.read_exact(&mut [0]).expect("the main thread writes");
 }
@@ -116,7 +116,7 @@ macro_rules! closure {
     };
 }
 
-/// The same after one other stage.
+/// A stage that reads events downstream of one other stage.
 macro_rules! behind_1 {
     ($batch:expr) => {
         counted_twice!(|held, total| {
@@ -134,7 +134,7 @@ macro_rules! behind_1 {
     };
 }
 
-/// The same after four other stages.
+/// A stage that reads events downstream of four other stages.
 macro_rules! behind_4 {
     ($batch:expr) => {
         counted_twice!(|held, total| {

@@ -13,7 +13,7 @@ const ROUNDING: f64 = 1e-6;
 /// The command that writes a new baseline.
 pub const ACCEPT: &str = "ci/instructions --accept";
 
-/// Figures, and the compiler whose code they describe.
+/// Instruction counts, and the compiler that generated the measured code.
 #[derive(Debug, PartialEq)]
 pub struct Baseline {
     /// The compiler, as [`compiler`] returns it.
@@ -118,7 +118,7 @@ pub fn table(figures: &[Figure]) -> String {
 const BEGIN: &str = "<!-- counted instructions -->\n";
 const END: &str = "<!-- end of counted instructions -->\n";
 
-/// Returns the page with this table between its marks.
+/// Returns the page with this table inserted between its markers.
 ///
 /// # Errors
 /// Returns an error message if the page has no marks.

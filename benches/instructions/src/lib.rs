@@ -18,7 +18,7 @@ pub const EVENTS: u64 = 102_400;
 /// their counts cancels the fixed costs.
 pub const SMALL: u64 = 1_280;
 
-/// The slots of the ring. All events have room, so no producer waits.
+/// The ring size. The ring has room for all events, so no producer waits.
 pub const RING: usize = 1 << 17;
 
 const _: () =

@@ -37,7 +37,7 @@ const fn thread(name: &'static str, (number, threads): (usize, usize), what: &'s
     Measure { name, each: "an event", what, counted }
 }
 
-/// A measure that follows from two others.
+/// A measurement that is derived from two other measurements.
 const fn batches(name: &'static str, of: [(&'static str, u32); 2], what: &'static str) -> Measure {
     Measure { name, each: "a batch", what, counted: Counted::Batches(of) }
 }

@@ -27,7 +27,7 @@ use meter::{Figure, Processors};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// The event of all measures that don't say otherwise.
+/// The event that measurements use by default.
 const EVENT: [u8; 128] = [7; 128];
 
 /// The number of events in a batch.
@@ -39,7 +39,7 @@ const FLIGHT: u64 = 64;
 /// How long a closed loop runs.
 const SLICE: Duration = Duration::from_millis(500);
 
-/// Returns a result. It gets a directory of its own.
+/// Runs a measurement in its own directory, and returns the result.
 type Measure = fn(&Path) -> Outcome<Figure>;
 
 /// The measurements and their names. The first measurement in a group is compared with the others.

@@ -10,7 +10,7 @@ use crate::Outcome;
 /// The result of a measure.
 #[derive(Clone, Copy)]
 pub struct Figure {
-    /// M events/s, or the unit that the measure's name has.
+    /// The value in M events/s, unless the measurement's name gives another unit.
     pub value: f64,
     /// The CPU time of each event or step, in nanoseconds. It includes all threads of this process, and the
     /// OS's work for them.

@@ -83,7 +83,7 @@ pub fn one_in_flight(place: &Path) -> Outcome<Figure> {
     one_by_one(open(Options::new(), place)?)
 }
 
-/// The same with a journal that deletes old events.
+/// Like `one_in_flight`, with a journal that deletes old events.
 pub fn one_in_flight_kept(place: &Path) -> Outcome<Figure> {
     one_by_one(kept(place)?)
 }
@@ -106,7 +106,7 @@ pub fn ring_in_flight(place: &Path) -> Outcome<Figure> {
     by_the_ring(open(Options::new(), place)?)
 }
 
-/// The same with a journal that deletes old events.
+/// Like `ring_in_flight`, with a journal that deletes old events.
 pub fn ring_in_flight_kept(place: &Path) -> Outcome<Figure> {
     by_the_ring(kept(place)?)
 }

@@ -25,7 +25,7 @@ fn open(place: &Path) -> Outcome<Stream> {
 pub fn in_flight(place: &Path) -> Outcome<Figure> {
     let stream = open(place)?;
     let mut publisher = stream.publisher();
-    // As for the journal alone, segments have their full size by then.
+    // As in the journal benchmark, segments have reached their full size by then.
     let length = |id: u64| {
         let segment = place.join("stream/journal").join(format!("{id:020}.segment"));
         segment.metadata().map_or(0, |file| file.len())
@@ -62,7 +62,7 @@ pub fn durable(place: &Path) -> Outcome<Figure> {
     Ok(meter.microseconds(steps))
 }
 
-/// Measures the same with the journal alone, on the thread that waits.
+/// Measures the commit latency of the journal alone, appending on the thread that waits.
 pub fn append(place: &Path) -> Outcome<Figure> {
     let mut journal = Journal::open(place.join("journal"))?;
     let meter = Meter::start();

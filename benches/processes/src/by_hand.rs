@@ -124,7 +124,7 @@ impl Contender for ByHand {
     }
 
     fn read(&self, reader: usize, events: u64, ready: &mut dyn FnMut()) {
-        // The race has one reader or three, and the writer knows which.
+        // A run has one reader or three, and the writer knows how many.
         let (one, three) = (ring("events-1"), ring("events-3"));
         let readers = loop {
             let exists = |name: &str| std::fs::exists(format!("/dev/shm/{name}")).unwrap_or(false);

@@ -67,7 +67,7 @@ impl Contender for Iceoryx2 {
         let publisher = publisher(&service, readers);
         ready();
         (0..events).for_each(|number| write(&publisher, number));
-        // Subscribers lose what they haven't received when the publisher leaves.
+        // When the publisher disconnects, subscribers lose the events they haven't received yet.
         while service.dynamic_config().number_of_subscribers() > 0 {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -80,7 +80,7 @@ impl Contender for Iceoryx2 {
         while service.dynamic_config().number_of_publishers() == 0 {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // This connects them.
+        // This call connects the subscriber to the publisher.
         subscriber.has_samples().expect("a connection");
         ready();
         (0..events).for_each(|number| read(&subscriber, number, true));

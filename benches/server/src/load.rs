@@ -265,7 +265,7 @@ pub(crate) fn memory(target: &Target) -> Outcome<Option<f64>> {
     target.memory().map(Some)
 }
 
-/// The part of a processor that an idle server takes, in percent.
+/// The CPU use of an idle server, in percent of one core.
 pub(crate) fn processor(target: &Target) -> Outcome<Option<f64>> {
     let before = target.processor()?;
     thread::sleep(Duration::from_secs(1));

@@ -85,7 +85,7 @@ impl Target {
         if self.kind == Kind::Ours { "/api/v1/disruptor/bench/events" } else { "/events" }
     }
 
-    /// Returns the request that publishes this many events, with the time in them.
+    /// Returns a request that publishes this many timestamped events.
     pub(crate) fn publish(&self, events: usize, time: u128) -> Vec<u8> {
         let event = event(time);
         if self.kind == Kind::Redis {
@@ -97,7 +97,7 @@ impl Target {
         http("POST", self.path(), media, format!("{event}\n").repeat(events).as_bytes())
     }
 
-    /// Returns the request that streams events, in chunks, which follow.
+    /// Returns the head of a streaming publish request. The events follow in chunks.
     pub(crate) fn publish_stream(&self) -> String {
         format!(
             "POST {} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-ndjson\r\n\
@@ -161,13 +161,13 @@ fn http(method: &str, path: &str, media: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// Whether the answer to a request with this many events is whole.
+/// Whether the response to a request with this many events is complete.
 pub(crate) fn is_answered(kind: Kind, answer: &[u8], events: usize) -> Outcome<bool> {
     if kind == Kind::Redis {
         if answer.first().is_some_and(|first| *first != b'$') {
             return Err(String::from_utf8_lossy(answer).into());
         }
-        // An id is a line with its length, and another one.
+        // Each id takes two lines: its length, and its value.
         return Ok(memchr::memchr_iter(b'\n', answer).count() == 2 * events);
     }
     let Some(head) = memmem::find(answer, b"\r\n\r\n") else { return Ok(false) };

@@ -63,7 +63,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Measures the cases, and replaces the section or those parts of it.
+    /// Measures the cases, and replaces either the whole section or only the measured parts.
     fn put(&self, place: &mut Option<Section>, cases: Vec<Case>) {
         if cases.is_empty() {
             return;
@@ -125,7 +125,7 @@ impl Bench<'_> {
         for dimension in GROWTH.iter().filter(|dimension| self.options.wants(dimension.name)) {
             for value in plan::ends(dimension.values, self.options.quick) {
                 let threads = if dimension.threads { value + 1 } else { 2 };
-                // Without LMAX: a JVM would warm up for seconds at each point.
+                // LMAX is omitted, because a JVM would need seconds to warm up for each data point.
                 let can = list.iter().filter(|(contender, can)| can == dimension.name && contender != LMAX);
                 let events = plan::events(Part::Growth, self.options.events, threads);
                 cases.extend(can.map(|(contender, _)| Case {
@@ -165,7 +165,8 @@ impl Bench<'_> {
         let (start, patience, runs): (Box<dyn Fn() -> Command>, u32, usize) = match &self.contenders.java {
             Ok(java) if contender == LMAX => (java_command(java, program), WARM_UP, 1),
             _ => {
-                // `contender` takes the contender first, `growth` last.
+                // The program `contender` takes the contender as its first argument, and `growth` takes it
+                // last.
                 let place = if program == "growth" { arguments.len() } else { 0 };
                 arguments.insert(place, contender.to_owned());
                 let path = self.contenders.command(program).get_program().to_owned();
@@ -197,7 +198,7 @@ impl Bench<'_> {
         let (before, usage) = (machine::load(), Usage::now());
         let mut series = Vec::new();
         for shape in plan::ends(&plan::MEMORY, self.options.quick) {
-            // The same program with another wait needs the same memory.
+            // Memory use doesn't depend on the wait strategy.
             let wanted =
                 list.iter().filter(|(contender, can)| can == shape && contender != DISRUPTOR_RS_SPIN);
             for (contender, _) in wanted.filter(|_| self.options.wants(shape)) {
@@ -236,7 +237,7 @@ impl Bench<'_> {
             return Ok(None);
         }
         let list = self.contenders.list("latency", self.options.limit)?;
-        // Round trips need no throughput.
+        // Round-trip measurements don't need a base throughput.
         let (base_of, base) =
             if self.options.wants("load") { self.base(throughput, &list)? } else { (String::new(), 0.0) };
         let mut tasks: Vec<(LatencySeries, String)> = Vec::new();
@@ -373,7 +374,7 @@ pub(crate) fn wrong(figures: &Figures) -> Vec<String> {
     wrong
 }
 
-/// The failures that count. A peer's timeout doesn't.
+/// The failures that count as errors. A peer's timeout isn't an error.
 fn failures<'a>(contender: &str, without: &'a [String]) -> impl Iterator<Item = &'a String> {
     let own = is_own(contender);
     without.iter().filter(move |why| own || !why.contains(OUT_OF_TIME))

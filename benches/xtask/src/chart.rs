@@ -62,7 +62,7 @@ impl Canvas {
         ));
     }
 
-    /// Adds a contender's mark, with a text that appears under the pointer.
+    /// Adds a contender's marker, with a tooltip.
     fn mark(&mut self, contender: &str, x: f64, y: f64, says: &str) {
         let colour = colour(contender);
         let says = escaped(says);

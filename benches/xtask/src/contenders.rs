@@ -8,9 +8,9 @@ use crate::process::{Ended, run};
 
 /// This project. All names are those of `contender --list`.
 pub(crate) const OWN: &str = "disruptor!";
-/// The same with a wait that spins.
+/// This project with a spinning wait strategy.
 const OWN_SPIN: &str = "disruptor!-spin";
-/// The same with a ring for each producer.
+/// This project with one ring per producer.
 pub(crate) const OWN_APART: &str = "disruptor!-apart";
 /// The hand-written loops.
 pub(crate) const LIMIT: &str = "limit";
@@ -22,7 +22,7 @@ pub(crate) const LMAX: &str = "lmax";
 pub(crate) const DISRUPTOR_RS: &str = "disruptor-rs";
 pub(crate) const DISRUPTOR_RS_SPIN: &str = "disruptor-rs-spin";
 
-/// Its queues have one producer each.
+/// rtrb, whose queues support only one producer.
 pub(crate) const RTRB: &str = "rtrb";
 
 /// Whether a contender is this project in one of its forms.
@@ -30,7 +30,7 @@ pub(crate) fn is_own(contender: &str) -> bool {
     [OWN, OWN_SPIN, OWN_APART].contains(&contender)
 }
 
-/// The order of tables and legends. Others come last.
+/// The order of contenders in tables and legends. Unlisted contenders come last.
 const ORDER: [&str; 11] = [
     OWN,
     OWN_SPIN,
@@ -60,7 +60,7 @@ impl Contenders {
     /// Builds `benches/compare` and, if Java and the library are installed, `benches/lmax`.
     ///
     /// # Errors
-    /// If cargo fails. Missing Java isn't an error; it is recorded in the result.
+    /// Returns an error if cargo fails. Missing Java isn't an error; it is recorded in the result.
     pub(crate) fn build(root: &Path) -> Result<Self, String> {
         let manifest = root.join("benches/compare/Cargo.toml");
         let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -93,7 +93,7 @@ impl Contenders {
     /// The pairs of contender and shape that `PROGRAM --list` prints.
     ///
     /// # Errors
-    /// The program fails.
+    /// Returns an error if the program fails.
     pub(crate) fn list(
         &self,
         program: &str,

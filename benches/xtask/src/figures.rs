@@ -9,7 +9,7 @@ pub(crate) struct Figures {
     pub(crate) throughput: Option<Section>,
     /// Shapes with 2 to 16 threads.
     pub(crate) threads: Option<Section>,
-    /// Cost against size.
+    /// How the cost per event grows with size.
     pub(crate) growth: Option<Section>,
     /// Ping-pong, and open-loop load.
     pub(crate) latency: Option<LatencySection>,
@@ -77,7 +77,7 @@ impl Section {
 pub(crate) struct Series {
     /// A shape of LMAX's list, or a dimension such as `ring`.
     pub(crate) group: String,
-    /// The place on the dimension; 0 for a shape.
+    /// The value of the dimension, or 0 for a shape.
     pub(crate) value: u64,
     pub(crate) contender: String,
     /// Events of a round.
@@ -95,7 +95,7 @@ pub(crate) enum Reading {
     Below(f64),
     /// Its result was wrong, or it failed, with this message.
     Wrong(String),
-    /// It was not started, because it had run out of time before.
+    /// The contender wasn't started, because it had timed out in earlier rounds.
     Skipped,
 }
 
@@ -128,7 +128,7 @@ pub(crate) struct LatencySeries {
     pub(crate) contender: String,
     /// Events per second to publish; `None` for ping-pong.
     pub(crate) rate: Option<f64>,
-    /// The same as a percentage of the base.
+    /// The rate as a percentage of the base rate.
     pub(crate) percent: Option<u32>,
     pub(crate) rounds: Vec<Latency>,
     /// Why some rounds have no result.
@@ -200,7 +200,7 @@ pub(crate) struct Line {
     pub(crate) elsewhere: usize,
 }
 
-/// What else the machine did meanwhile, in shares of one core.
+/// Other load on the machine during the run, as fractions of one core.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Others {
     /// Other processes.
@@ -250,7 +250,7 @@ mod tests {
         let expected = section(7, &[("unicast", 5.0), ("diamond", 6.0), ("raw", 3.0)]);
         assert_eq!(all.series, expected.series);
         assert_eq!(all.rounds(), 3);
-        // The first repetition has no figures left.
+        // All results of the first rerun have been replaced.
         assert_eq!(
             all.anew.iter().map(|anew| &anew.groups[..]).collect::<Vec<_>>(),
             [["unicast", "diamond"]]

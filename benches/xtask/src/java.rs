@@ -25,7 +25,7 @@ impl Java {
     /// Compiles `benches/lmax/*.java` into a directory below `target`.
     ///
     /// # Errors
-    /// Says what is missing, for the page.
+    /// Returns a message for the page that says what is missing.
     pub(crate) fn build(root: &Path, target: &Path) -> Result<Self, String> {
         let jar = std::env::var_os("DISRUPTOR_JAR").map_or_else(|| PathBuf::from(JAR), PathBuf::from);
         if !jar.is_file() {

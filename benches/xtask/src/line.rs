@@ -1,4 +1,4 @@
-//! Measures how long a cache line takes from one core to another.
+//! Measures how long it takes to move a cache line from one core to another.
 
 use std::hint::spin_loop;
 use std::sync::Barrier;
@@ -75,7 +75,7 @@ fn answer(line: &Line, number: u64) -> bool {
             return false;
         }
         looks = looks.wrapping_add(1);
-        // On a busy machine both may have to share a core for a while.
+        // On a busy machine, the two threads may have to share a core for a while.
         if looks.is_multiple_of(1 << 14) { thread::yield_now() } else { spin_loop() }
     }
     line.0.store(number + 1, Ordering::Release);

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use crate::process::{Ended, run};
 
-/// Begins the message about a program that was stopped.
+/// The prefix of the error message for a program that timed out.
 pub(crate) const OUT_OF_TIME: &str = "out of time";
 
-/// The time that `xtask peak` may take beyond the limit of its program.
+/// The extra time that `xtask peak` gets beyond its child's timeout.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Runs a command, and returns the largest resident set of its process in bytes.
 ///
 /// # Errors
-/// The command fails, or doesn't end within `limit`.
+/// Returns an error if the command fails or doesn't exit within `limit`.
 pub(crate) fn peak(command: &Command, limit: Duration) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|error| format!("xtask can't find itself: {error}"))?;
     let mut small = Command::new(program);
@@ -34,7 +34,7 @@ pub(crate) fn peak(command: &Command, limit: Duration) -> Result<u64, String> {
 /// Implements `xtask peak`, which runs a program as its only child and measures the child's peak memory.
 ///
 /// # Errors
-/// The program fails, or doesn't end within `limit`.
+/// Returns an error if the program fails or doesn't exit within `limit`.
 pub(crate) fn of_program(program: &str, arguments: &[String], limit: Duration) -> Result<u64, String> {
     match run(Command::new(program).args(arguments), limit) {
         Ended::Printed(_) => of_children(),
@@ -49,7 +49,7 @@ fn of_children() -> Result<u64, String> {
     use nix::sys::resource::{UsageWho, getrusage};
 
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN).map_err(|error| format!("getrusage: {error}"))?;
-    // Apple's systems count bytes, all others KiB.
+    // Apple's operating systems report bytes. All others report KiB.
     let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
     Ok(usage.max_rss().unsigned_abs() * unit)
 }

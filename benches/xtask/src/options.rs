@@ -94,7 +94,7 @@ impl Options {
     /// Checks that every name of `--only` exists.
     ///
     /// # Errors
-    /// Names the first unknown name, and lists the valid ones.
+    /// The error names the first unknown name, and lists the valid names.
     pub(crate) fn known<'a>(&self, names: impl Iterator<Item = &'a str>) -> Result<(), String> {
         let mut names: Vec<&str> = names.collect();
         names.sort_unstable();
@@ -109,7 +109,7 @@ impl Options {
 /// Reads the arguments.
 ///
 /// # Errors
-/// Names the argument that is wrong, and shows the usage.
+/// The error names the invalid argument, and shows the usage.
 pub(crate) fn parse(arguments: impl IntoIterator<Item = String>) -> Result<Task, String> {
     let mut arguments = arguments.into_iter();
     match arguments.next().as_deref() {

@@ -41,7 +41,7 @@ impl Piece {
 /// Writes the page and its charts.
 ///
 /// # Errors
-/// Names the file that can't be written, with the OS's reason.
+/// The error names the file that can't be written, and includes the OS error.
 pub(crate) fn write(root: &Path, figures: &Figures) -> Result<(), String> {
     let (page, charts) = render(figures);
     let folder = root.join(CHARTS);
@@ -88,7 +88,7 @@ pub(crate) fn tables(figures: &Figures) -> String {
             text += &format!("# {name}\n\n{}\n\n", piece.text.trim_end());
         }
     }
-    // Charts are files, and none was written.
+    // Omit the links to charts, because no chart files were written.
     text.lines().filter(|line| !line.starts_with("![")).fold(String::new(), |text, line| text + line + "\n")
 }
 

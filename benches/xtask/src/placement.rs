@@ -28,7 +28,7 @@ const MAX_SETTLE_TIME: Duration = Duration::from_secs(20);
 /// The maximum number of attempts for a run.
 const MAX_ATTEMPTS: u32 = 4;
 
-/// Measures the time of a cache line in ns; `None` with one core.
+/// Measures the core-to-core latency in ns. Returns `None` if there is only one core.
 type Measure = Box<dyn FnMut() -> Option<f64>>;
 
 /// The usual placement of the two cores, and how often they were moved.
@@ -36,13 +36,13 @@ pub(crate) struct Placement {
     measure: Measure,
     idle: Duration,
     patience: Duration,
-    /// The usual time of a cache line; `None` if any will do.
+    /// The usual core-to-core latency, or `None` if any placement is accepted.
     usual: Option<f64>,
-    /// The times before the runs that count.
+    /// The latencies measured before the accepted runs.
     lines: Vec<f64>,
     /// Runs that were repeated.
     again: usize,
-    /// Runs that count although the cores had been moved.
+    /// Runs that were accepted although the cores had been moved.
     elsewhere: usize,
 }
 
@@ -79,7 +79,7 @@ impl Placement {
             thread::sleep(self.idle * APART);
         }
         lines.sort_by(f64::total_cmp);
-        // The median of the shortest times that occur often.
+        // Take the median of the lowest latencies that occur frequently.
         self.usual = lines.iter().find_map(|least| {
             let alike: Vec<f64> = lines
                 .iter()
@@ -132,7 +132,7 @@ impl Placement {
                 return Some(line);
             }
             if begun.elapsed() >= self.patience {
-                // They may never come back, so the next run waits for a shorter time.
+                // The cores may never return to their usual placement, so the next run waits less.
                 self.patience /= 2;
                 return Some(line);
             }
@@ -171,13 +171,13 @@ mod tests {
     #[test]
     fn usual_placement_is_the_nearest_that_occurs_often() {
         assert_eq!(usual(&[22.0]), Some(22.0));
-        // Far for a dozen measurements, then near.
+        // The cores are far apart for a dozen measurements, and then close together.
         assert_eq!(usual(&[[220.0; 12], [35.0; 12]].concat()), Some(35.0));
-        // Twice on one core, seven times near, otherwise far.
+        // The threads share a core twice, are close together seven times, and are otherwise far apart.
         let mut lines = vec![15.0, 210.0, 36.0, 215.0, 15.0, 34.0, 36.0, 36.0, 38.0, 36.0, 33.0];
         lines.resize(MANY, 220.0);
         assert_eq!(usual(&lines), Some(36.0));
-        // Near too rarely.
+        // The cores are close together too rarely to count.
         lines[3..].fill(220.0);
         assert_eq!(usual(&lines), Some(220.0));
     }

@@ -14,7 +14,7 @@ const fn aim(shape: &'static str, lmax: f64, disruptor_rs: f64, limit: f64) -> A
     Aim { shape, lmax, disruptor_rs, limit }
 }
 
-/// Lowest ratios of throughput.
+/// The minimum throughput ratios.
 pub(crate) const THROUGHPUT: [Aim; 7] = [
     aim("unicast", 2.5, 1.2, 0.9),
     aim("unicast-batch", 4.0, 1.2, 0.9),
@@ -25,7 +25,7 @@ pub(crate) const THROUGHPUT: [Aim; 7] = [
     aim("sequencer-batch", 2.5, 4.0, 0.9),
 ];
 
-/// Highest ratios of latency, for p50 and p99.
+/// The maximum latency ratios, for p50 and p99.
 pub(crate) const PING_PONG: Aim = aim("ping-pong", 0.7, 1.0, 1.1);
 
 /// The loads, as percentages of the slowest contender's throughput.
@@ -89,7 +89,7 @@ pub(crate) const GROWTH: [Dimension; 6] = [
     },
 ];
 
-/// Everything besides the shapes that `--only` can name.
+/// All names that `--only` accepts, other than shapes.
 pub(crate) fn names<'a>() -> impl Iterator<Item = &'a str> {
     let dimensions = GROWTH.iter().map(|dimension| dimension.name);
     dimensions.chain(CROWDS.iter().map(|crowd| crowd.name)).chain(["ping-pong", "load"])

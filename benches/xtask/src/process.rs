@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 /// How a process ended.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Ended {
-    /// With exit code 0, and this output.
+    /// The process exited with code 0 and printed this output.
     Printed(String),
-    /// It was stopped, because its time was up.
+    /// The process timed out and was killed.
     OutOfTime,
-    /// With another exit code, or it could not be started. Has the reason.
+    /// The process exited with a nonzero code or couldn't be started. Contains the reason.
     Failed(String),
 }
 
@@ -61,7 +61,7 @@ fn collected(pipe: Option<impl Read + Send + 'static>) -> Receiver<String> {
     thread::spawn(move || {
         let mut bytes = Vec::new();
         if let Some(mut pipe) = pipe {
-            // After an error, the bytes before it are still of use.
+            // Ignore errors, because the bytes read before an error are still useful.
             let _ = pipe.read_to_end(&mut bytes);
         }
         let _ = sender.send(String::from_utf8_lossy(&bytes).into_owned());
@@ -96,7 +96,7 @@ mod tests {
         let begun = Instant::now();
         assert_eq!(shell("exec sleep 600", Duration::from_millis(200)), Ended::OutOfTime);
         assert!(begun.elapsed() < Duration::from_secs(60));
-        // Even if it has closed its output.
+        // The process times out even if it has closed its output.
         assert_eq!(shell("exec sleep 600 >&-", Duration::from_millis(200)), Ended::OutOfTime);
     }
 }

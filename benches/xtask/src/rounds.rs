@@ -22,7 +22,7 @@ pub(crate) struct Case {
     pub(crate) events: u64,
     /// Factor for the timeout. A process that warms up first needs more.
     pub(crate) patience: u32,
-    /// Runs of a turn, of which the best counts. Slow ones get fewer.
+    /// The number of runs per turn, of which the best counts. Slow contenders get fewer runs.
     pub(crate) runs: usize,
     pub(crate) command: Box<dyn Fn() -> Command>,
 }

@@ -38,7 +38,7 @@ impl Usage {
         Self { at: Instant::now(), busy, stolen, own, processes: processes.collect() }
     }
 
-    /// What others took since then, in shares of one core.
+    /// The CPU that others have used since this reading, as fractions of one core.
     pub(crate) fn since(&self) -> Others {
         let now = Self::now();
         let ticks = (now.at - self.at).as_secs_f64().max(0.01) * TICKS;

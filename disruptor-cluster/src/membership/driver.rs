@@ -23,7 +23,7 @@ struct Seen {
     since: SystemTime,
 }
 
-/// What the thread and the callers share.
+/// The state shared between the gossip thread and callers.
 pub(super) struct Shared {
     socket: UdpSocket,
     inner: Mutex<Inner>,

@@ -81,7 +81,7 @@ impl Membership {
         }
     }
 
-    /// Returns why this node has so far failed to join the cluster of its seeds.
+    /// Returns the reason why this node hasn't been able to join its seeds' cluster so far.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
         inner.node.problem().filter(|_| inner.node.is_searching()).cloned()

@@ -29,7 +29,7 @@ pub(super) struct About {
     pub(super) version: String,
 }
 
-/// The list of this node.
+/// This node's own list of pipelines.
 pub(super) struct Services {
     about: About,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
@@ -209,7 +209,7 @@ impl Copied {
                     let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
                     list.insert(name.clone(), Pipeline { name, role, epoch, lag, is_movable });
                 }
-                // Records of later releases.
+                // Ignore record types from later releases.
                 _ => {}
             }
         }

@@ -65,7 +65,7 @@ impl Settings {
         self
     }
 
-    /// Adds a secret. The first one encrypts; all are accepted for decryption.
+    /// Adds a secret. The first secret is used for encryption. All secrets are accepted for decryption.
     pub fn secret(mut self, secret: Secret) -> Self {
         self.secrets.push(secret);
         self

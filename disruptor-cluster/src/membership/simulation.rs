@@ -39,7 +39,7 @@ struct Network {
     loss: f64,
     /// How long each node's process was stopped, which its clock leaves out.
     slept: Vec<Duration>,
-    /// All packets, when somebody records them.
+    /// All packets sent, if recording is enabled.
     recorded: Option<Vec<(usize, usize, Vec<u8>)>>,
     now: Duration,
     sent: Vec<u64>,
@@ -245,7 +245,7 @@ impl Network {
 /// What the death of a node costs the others.
 #[derive(Debug)]
 struct Cost {
-    /// How many probe intervals pass until all others know it.
+    /// How many probe intervals pass until all other nodes have detected the death.
     intervals: f64,
     /// How many packets a node sends in that time.
     mean: f64,
@@ -409,7 +409,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     }
     assert_eq!(network.state(0, 1), Some(State::Down));
 
-    // A freshly started node would otherwise believe the replayed packets.
+    // A freshly started node would otherwise accept the replayed packets.
     network.dead[0] = true;
     network.restart(0, settings(0));
     network.replay(&recorded);
@@ -442,7 +442,7 @@ fn a_cluster_is_upgraded_node_by_node_to_a_new_packet_format() {
     };
     let mut network = Network::new(1);
     network.join_all(6, |number| with(number, 1, &(1..=1)));
-    // The first release reads the new format, and the second one writes it.
+    // The first release can read the new format, and the second release also writes it.
     for (writes, reads) in [(1, 1..=2), (2, 1..=2), (2, 2..=2)] {
         for number in 0..6 {
             network.nodes[number].leave();

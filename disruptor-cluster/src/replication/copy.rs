@@ -31,7 +31,7 @@ pub(super) enum Taken {
     Yes,
     /// The record doesn't continue this replica's history. Only a leader can decide which events to keep.
     Foreign,
-    /// The files must be changed first.
+    /// The stream's files must be modified first.
     After(Next),
 }
 

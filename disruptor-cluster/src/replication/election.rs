@@ -20,7 +20,7 @@ pub(super) struct Standing {
     pub(super) history: History,
     /// Whether it could take over.
     pub(super) can_lead: bool,
-    /// Whether the log continues its history.
+    /// Whether the log continues this replica's history.
     pub(super) is_attached: bool,
 }
 
@@ -73,7 +73,7 @@ impl Candidate {
             }
             Some(())
         };
-        // Those that haven't responded by then count as absent.
+        // Replicas that haven't responded by the timeout count as absent.
         let _ = tokio::time::timeout(timeout, collect).await;
         responses
     }

@@ -25,7 +25,7 @@ pub(super) enum Step {
     /// There is more to fetch.
     More,
     Joined,
-    /// The files must be changed first.
+    /// The stream's files must be modified first.
     After(Next),
     /// Starting at this sequence, the events of this term's leader differ from the acknowledged events on
     /// this replica.
@@ -125,7 +125,7 @@ impl StreamCopy<'_> {
                 let (first, lengths, bytes) = self.fetch(talk, snapshot, from..end).await?;
                 fill(&mut batch, first, &lengths, &bytes, first);
                 difference = self.first_difference(&batch)?;
-                // What the leader's retention has removed can't be compared.
+                // Events that the leader's retention has removed can't be compared.
                 from = if lengths.is_empty() { end } else { batch.end() };
             }
             match difference {

@@ -16,7 +16,7 @@ use crate::limit::{Cursor, Slots};
 use crate::queues::Queue;
 use crate::shape::Pause;
 
-/// Sends a number. Dropping it ends the link.
+/// Sends a number. Dropping the sender closes the link.
 pub(crate) type Send = Box<dyn FnMut(i64) + std::marker::Send>;
 
 /// Waits until all numbers are handled, after the sender was dropped.

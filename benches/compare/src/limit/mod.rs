@@ -21,7 +21,7 @@ use crate::Outcome;
 use crate::shape::{Hint, Pause, Resting, Shape, Waiting, Yield};
 use crate::work::BATCH;
 
-/// The stage handles everything that is there before it moves its cursor.
+/// The stage handles all available events before it advances its cursor.
 const WHOLE: i64 = i64::MAX;
 
 /// The stage advances its cursor after this many events, so that a batch fits in the L1 cache. Of 256, 1,024,

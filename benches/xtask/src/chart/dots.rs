@@ -48,7 +48,7 @@ impl Dots<'_> {
             canvas.rule("fine", (LEFT, y), (RIGHT, y));
             canvas.text(LEFT - 12.0, y + 4.0, "end", "", &escaped(&row.name));
             let mut values: Vec<_> = row.values.iter().collect();
-            // This project comes last, so that no other mark covers it.
+            // Draw this project last, so that no other marker covers it.
             values.sort_by_key(|(contender, _)| std::cmp::Reverse(place(contender)));
             for (contender, value) in values {
                 let says = format!("{contender}, {}: {} {}", row.name, number(*value), self.unit);

@@ -56,7 +56,7 @@ impl Lines<'_> {
             "<text x=\"18\" y=\"{middle:.1}\" text-anchor=\"middle\" \
              transform=\"rotate(-90 18 {middle:.1})\">{up}</text>"
         ));
-        // This project comes last, so that no other line covers it.
+        // Draw this project last, so that no other line covers it.
         for line in lines.iter().rev() {
             let places: Vec<String> = line
                 .points

@@ -8,7 +8,7 @@ use crate::plan::{Aim, PING_PONG, THROUGHPUT};
 use crate::statistics::{Ratio, median, ratio};
 use crate::text::number;
 
-/// With fewer rounds the table decides nothing.
+/// The minimum number of rounds for the table to be conclusive.
 const ROUNDS: usize = 7;
 const MET: &str = "✓";
 
@@ -56,7 +56,7 @@ pub(super) fn table(figures: &Figures) -> String {
     text
 }
 
-/// Both sides yield.
+/// Compares throughput, with both sides using a yielding wait strategy.
 fn throughput(section: &Section, aim: &Aim, peer: &str, wanted: f64) -> String {
     let own = readings(section, aim.shape, 0, OWN);
     let Some(ratio) = ratio(&own, &readings(section, aim.shape, 0, peer)) else {

@@ -8,7 +8,7 @@ use crate::plan::{Dimension, GROWTH};
 use crate::statistics::best;
 use crate::text::{number, thousands};
 
-/// A piece for each dimension, under its name.
+/// One page fragment per dimension, keyed by the dimension's name.
 pub(super) fn pieces(section: Option<&Section>, runs: &Runs<'_>) -> Vec<(&'static str, Piece)> {
     let piece = |dimension: &Dimension| match section {
         Some(section) if section.groups().contains(&dimension.name) => one(section, dimension, runs),

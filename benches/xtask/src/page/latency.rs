@@ -13,7 +13,7 @@ fn values(latency: &Latency) -> [f64; 6] {
     [latency.p50, latency.p90, latency.p99, latency.p999, latency.p9999, latency.max]
 }
 
-/// The round trips, under the name `ping-pong`, and the loads, under `load`.
+/// The page fragments `ping-pong`, for round trips, and `load`, for latency under load.
 pub(super) fn pieces(section: Option<&LatencySection>, runs: &Runs<'_>) -> [(&'static str, Piece); 2] {
     let (mut ping_pong, mut load) = (not_measured("latency"), not_measured("latency"));
     if let Some(section) = section {

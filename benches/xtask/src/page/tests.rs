@@ -230,7 +230,7 @@ fn busy_machine_is_marked_and_explained() {
     let (page, _) = render(&figures);
     let note = "2. Busy: other processes took 0.80 of a core (`rustc` 0.70); the hypervisor withheld 0.20 of";
     assert!(page.contains("([run](#runs) D (busy))") && page.contains(note), "{page}");
-    // Memory doesn't depend on other work.
+    // Memory use doesn't depend on other load.
     assert!(page.contains("([run](#runs) E)"), "{page}");
 }
 

@@ -11,7 +11,7 @@ use crate::plan::{CROWDS, Crowd};
 use crate::statistics::{best, ratio};
 use crate::text::number;
 
-/// A chart and a table for each crowd.
+/// A chart and a table for each many-thread shape.
 pub(super) fn piece(section: Option<&Section>, runs: &Runs<'_>) -> Piece {
     let Some(section) = section else { return not_measured("threads") };
     let mut piece = Piece::default();

@@ -1,4 +1,4 @@
-//! Keeps copies of what other nodes run.
+//! Keeps a local copy of each other node's list of pipelines.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ const CHANGED: u8 = 1;
 #[derive(Default)]
 struct Latest {
     changes: HashMap<u64, u64>,
-    /// The nodes whose number has grown since the last round.
+    /// The nodes whose change number has increased since the last round.
     grown: Vec<u64>,
 }
 
@@ -94,7 +94,7 @@ pub(in crate::membership) struct Copies {
     news: News,
     copies: HashMap<u64, Copied>,
     open: BTreeMap<u64, Open>,
-    /// How many parts the node may still ask for in this gossip interval.
+    /// How many more chunks the node may request in this gossip interval.
     left: usize,
     /// The latest change number that this node has announced.
     spread: u64,
@@ -157,7 +157,7 @@ impl Node {
             let mut item = vec![CHANGED];
             item.extend(self.identity().session.to_be_bytes());
             item.extend(last.to_be_bytes());
-            // It fits into every packet.
+            // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }
         for session in self.copies.news.with(|latest| std::mem::take(&mut latest.grown)) {
@@ -174,7 +174,7 @@ impl Node {
                 Some(address) if self.copies.open[&session].tries < MAX_ATTEMPTS => {
                     self.ask_services(session, address);
                 }
-                // It is down or silent.
+                // The peer is down or isn't responding.
                 _ => drop(self.copies.open.remove(&session)),
             }
         }

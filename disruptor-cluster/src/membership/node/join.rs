@@ -1,11 +1,11 @@
-//! How a node finds the others, and keeps its list of them complete.
+//! How a node discovers the other nodes, and keeps its member list complete.
 //!
 //! 1. The joining node sends a hello to an address. The receiver responds with its own identity, and with any
 //!    node it knows that has the joining node's name.
 //! 2. If a node with the same name has a different address, the joining node sends it a hello too. A response
 //!    means that the name is taken. No response means that the entry belongs to the joining node itself, from
 //!    before a restart.
-//! 3. It announces itself, and copies the list of nodes.
+//! 3. The joining node announces itself, and copies the member list.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ pub(super) const HEAL_INTERVALS: u32 = 10;
 /// updates.
 pub(super) const SYNC_INTERVALS: u32 = 60;
 
-/// How many times the node greets a namesake.
+/// How many hellos the node sends to another node with the same name.
 const NAME_CHECKS: u8 = 3;
 
 /// An attempt to join the cluster.
@@ -229,7 +229,7 @@ impl Node {
             return Ok(());
         }
         let has_name = hello.node.key == own.key;
-        // A node that doesn't know whether it still has its name doesn't claim it.
+        // A node doesn't claim its name while it is unsure whether another node has taken it.
         if matches!(self.standing, Standing::Refused | Standing::Left)
             || (self.standing == Standing::Dropped && has_name)
         {
@@ -261,7 +261,7 @@ impl Node {
             None
         };
         if let Some(error) = refusal {
-            // If both nodes are alone, the one that started first keeps the name.
+            // If neither node has any peers, the node that started first keeps the name.
             let is_first = own.generation < welcome.node.generation && self.swim.num_members() == 0;
             let is_safe = self.standing == Standing::Member && (is_first || self.swim.num_members() > 0);
             if matches!(error, Error::NameTaken { .. }) && !is_safe {
@@ -348,7 +348,7 @@ impl Node {
         while content.has_remaining() {
             members.push(take_member(&mut content)?);
         }
-        // The other nodes already know this, so it isn't broadcast.
+        // The other nodes already know these members, so don't broadcast them.
         let _ = self.swim.apply_many(members.into_iter(), false, &mut self.effects);
         self.settle();
         if is_last {

@@ -164,7 +164,7 @@ impl Node {
         self.timers.first_key_value().map_or(self.round, |((at, _), _)| self.round.min(*at))
     }
 
-    /// Does what is due at this time.
+    /// Runs the timers and periodic work that are due at this time.
     pub(super) fn pass(&mut self, now: Duration) {
         self.now = now;
         while let Some(entry) = self.timers.first_entry()

@@ -66,7 +66,7 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Whether JetStream hasn't responded for so long that another node may lead.
+    /// Whether JetStream has been unresponsive for so long that another node may have taken over.
     pub(super) fn is_isolated(&self) -> bool {
         self.contact.elapsed() > self.isolation_timeout()
     }
@@ -103,7 +103,7 @@ impl Leading<'_> {
     /// Schedules adding or removing a voter, once a majority has stored the previous voter change.
     pub(super) fn check_voters(&mut self) {
         let (voters, now) = (&self.term.voters, Instant::now());
-        // With two voters, it must be possible to drop one without its ack.
+        // With two voters, the leader must be able to remove the other voter without that voter's ack.
         let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
         if self.place.is_ranked() && is_settled && self.end.is_none() && !self.is_lost {
             self.next_voters = self.voters.change(voters, self.recent.1, self.node.lease(), now);

@@ -83,7 +83,7 @@ enum Content {
 struct End {
     /// The next leader, if one was named.
     to: Option<String>,
-    /// The deadline for the last events.
+    /// The deadline for writing the remaining events to the log.
     until: Instant,
     then: Next,
 }
@@ -99,7 +99,7 @@ struct Leading<'a> {
     bytes: usize,
     /// The number and the checksum of the last record that was sent.
     sent: (u64, Option<u32>),
-    /// The term as the log has it.
+    /// The term as recorded in the log.
     term: Term,
     voters: Voters,
     /// The number of the record that names the current voters, and the voters planned for the next epoch.
@@ -118,7 +118,7 @@ struct Leading<'a> {
     sent_notes: u64,
     /// Set once those notes are in the log. Holds their count, and the number of a later record.
     logged_notes: Option<(u64, u64)>,
-    /// When JetStream last responded, and the error since then.
+    /// When JetStream last responded, and any error since then.
     contact: Instant,
     last_error: Option<String>,
     /// A probe sent while idle. It requests the log's last record number, and is paired with the lowest valid
@@ -150,7 +150,7 @@ struct Leading<'a> {
 }
 
 impl Node {
-    /// Leads until another node does, or until this one has handed over.
+    /// Runs as the leader until another node takes over, or this node hands over.
     pub(super) async fn lead(
         &mut self,
         log: &Log,

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The result of a run: how long it took until all threads had ended, or what was wrong.
 type Outcome = Result<Duration, String>;
 
-/// A piece of advice: its text, and a run without it and with it.
+/// A recommendation: its text, a run without the advice, and a run with it.
 type Pair = (&'static str, fn(i64) -> Outcome, fn(i64) -> Outcome);
 
 fn main() -> ExitCode {

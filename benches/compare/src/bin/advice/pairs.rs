@@ -1,4 +1,4 @@
-//! The pairs: two pipelines that differ in one thing.
+//! Pairs of pipelines that differ in a single respect.
 
 use std::thread;
 use std::time::{Duration, Instant};

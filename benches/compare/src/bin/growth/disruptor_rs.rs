@@ -66,7 +66,7 @@ fn run(dimension: &str, value: u64, events: i64, wait: Wait) -> Option<Outcome> 
     }
 }
 
-/// Returns a handler that sends its sum with its last event.
+/// Returns a handler that sends its sum after handling the last event.
 fn stage(events: i64, done: &Sender<Adder>) -> impl FnMut(&Value, Sequence, bool) + Send + 'static + use<> {
     let (mut adder, done) = (Adder::new(events), done.clone());
     move |event, _, _| {

@@ -61,7 +61,7 @@ macro_rules! declared {
     })()};
 }
 
-/// Runs stages with these arrows, and publishes one event at a time.
+/// Runs a pipeline with this graph, publishing one event at a time.
 macro_rules! arrows {
     ($events:ident, [$($stage:ident)*], $($arrows:tt)*) => {
         declared!(
@@ -104,7 +104,7 @@ pub(super) fn run(dimension: &str, value: u64, events: i64) -> Option<Outcome> {
     }
 }
 
-// Each length and width is compiled separately, so only these are supported.
+// Each length and width is compiled separately, so only the listed values are supported.
 
 fn in_chain(stages: u64, events: i64) -> Option<Outcome> {
     Some(match stages {
