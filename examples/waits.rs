@@ -25,7 +25,7 @@ const LONG_PAUSE: Duration = Duration::from_millis(30);
 const SELDOM: usize = 50;
 const IDLE: Duration = Duration::from_secs(1);
 const IDLE_STAGES: usize = 20;
-/// The number of events in the dense stream for each one in the sparse stream.
+/// The ratio of events in the dense stream to events in the sparse stream.
 const DENSE: i64 = 2_500;
 const ROUNDS: usize = 3;
 

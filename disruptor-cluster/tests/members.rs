@@ -41,7 +41,7 @@ fn a_node_that_joins_by_a_seed_knows_all_others_and_their_details() {
         let first = start(settings("first").http("http://127.0.0.1:8080").version("2.1"));
         let second = start(settings("second"));
         join(&second, &first);
-        // One of the seeds is silent, and one is a name.
+        // One seed never responds, and one is a host name.
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = second.address().port();
         let seeds = settings("third").seed(silent.local_addr().unwrap().to_string());
@@ -170,7 +170,7 @@ fn a_thousand_pipelines_of_each_node_are_known_everywhere() {
                 node.register(Pipeline::new(format!("pipeline-{number}"), role).epoch(7).lag(5)).unwrap();
             }
         }
-        // One that joins later gets them, too.
+        // A node that joins later also receives the pipelines.
         join(&nodes[2], &nodes[0]);
         for node in &nodes {
             testkit::until("all pipelines are known", || {
@@ -200,7 +200,7 @@ fn a_watch_returns_with_the_first_change_or_at_its_deadline() {
     within("watching", || {
         let (first, second) = (start(settings("first")), start(settings("second")));
         let mut seen = first.members();
-        // A node that has just started still completes its own entry.
+        // A node that has just started may still be filling in its own entry.
         while let Some(members) = first.watch(&seen, Duration::from_millis(20)) {
             seen = members;
         }

@@ -24,7 +24,7 @@ pub(crate) struct Flight {
 #[derive(Default)]
 pub(crate) struct Parser {
     pub(crate) separator: u8,
-    /// What is wrong with the first malformed rows.
+    /// Error messages for the first malformed rows.
     pub(crate) problems: Vec<String>,
     carrier: usize,
     dep_delay: usize,

@@ -62,7 +62,7 @@ impl Rows {
     /// Reads the next row that isn't blank. Returns false at the end of the file.
     pub(crate) fn read(&mut self, row: &mut Row) -> Result<bool, BoxError> {
         while let Some(is_complete) = self.read_text(&mut row.text)? {
-            // The `\n` of a `\r\n` comes with the row after it.
+            // The `\n` of a `\r\n` is read as part of the next row.
             let start = row.text.iter().position(|byte| !b"\r\n".contains(byte)).unwrap_or(0);
             row.line = self.line_after(&row.text[..start]);
             self.line_after(&row.text[start..]);

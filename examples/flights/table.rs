@@ -37,7 +37,7 @@ impl Table {
         }
     }
 
-    /// Returns the number of rows counted, with malformed ones.
+    /// Returns the number of rows counted, including malformed rows.
     pub(crate) fn events(&self) -> u64 {
         self.total.flights + self.malformed
     }

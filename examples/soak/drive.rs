@@ -273,7 +273,7 @@ pub(crate) fn run_threads<H>(
         failure: None,
     };
     let Some((handlers, verdict)) = ended else {
-        // If the pipeline was dropped, nobody gets its handlers.
+        // A pipeline that was dropped doesn't return its handlers.
         return seen;
     };
     seen.failure = verdict.err();

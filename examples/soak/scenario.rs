@@ -57,9 +57,9 @@ pub(crate) enum Trouble {
     Fails(usize),
     /// A panic, after this many events.
     Panics(usize),
-    /// Errors that are skipped, in one of this many events.
+    /// One in this many events fails and is skipped.
     Skips(usize),
-    /// Errors that succeed on retry, in one of this many events.
+    /// One in this many events fails, and succeeds on retry.
     Retries(usize),
 }
 

@@ -65,7 +65,7 @@ fn must_be_seen<'a>(scenario: &Scenario, seen: &'a Seen, failed: bool) -> Vec<(&
     seen.published.iter().filter(before).collect()
 }
 
-/// Checks that the events of each producer are in its order.
+/// Checks that each producer's events are in publication order.
 fn order_of_producers(published: &Log, findings: &Findings) {
     let mut next = BTreeMap::new();
     for (sequence, (producer, number)) in published {

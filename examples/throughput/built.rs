@@ -46,7 +46,7 @@ impl Operation for And {
     }
 }
 
-/// A handler that folds values, and takes the time of the last one.
+/// A handler that folds values, and records when it handled the last value.
 struct Fold<O> {
     result: i64,
     last: Sequence,

@@ -126,7 +126,7 @@ impl Log {
         for _ in 0..MAX_MISSES {
             match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
                 Ok(Ok(message)) => return Ok(read(message)),
-                // That server may be behind.
+                // The server that responded may be lagging.
                 Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
                     tokio::time::sleep(REFETCH_DELAY).await;
                 }
@@ -180,7 +180,7 @@ impl Log {
         let wish = serde_json::json!({"placement": {"preferred": other.name}});
         let answer: Result<serde_json::Value, _> = self.cluster.context().request(subject, &wish).await;
         answer.map_err(|error| Error::nats("move the log's leader", error))?;
-        // Records would be lost until the new leader is elected.
+        // Wait for the new leader's election, because records sent before then would be lost.
         while self.info().await.ok().and_then(|info| info.cluster?.leader).is_none_or(|now| now == server) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }

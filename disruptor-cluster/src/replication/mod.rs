@@ -179,7 +179,7 @@ enum Command {
     Stop(Duration),
     /// Like `Stop`, and also leave the voters.
     Leave(Duration),
-    /// Lead with this replica's history, whatever the others have.
+    /// Become the leader with this replica's history, regardless of the other replicas' histories.
     Resolve,
 }
 

@@ -28,7 +28,7 @@ const MAX_PROMOTION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// has since recovered.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// For how many leases a node won't lead after its disk or its host has failed.
+/// The number of lease periods during which a node won't lead after its disk or its host has failed.
 const UNFIT_LEASES: u32 = 2;
 
 /// One node's part in a replicated stream.
@@ -48,7 +48,7 @@ pub(super) struct Node {
     pub(super) talk: Talk,
     /// The last node that was seen to lead.
     last_leader: Option<String>,
-    /// Until when this node won't lead, because it has failed.
+    /// The time until which this node won't lead, because of a recent failure.
     unfit_until: Instant,
     /// Set when this node leaves permanently: the deadline for being removed from the voters.
     pub(super) leaves_until: Option<Instant>,
@@ -68,9 +68,9 @@ pub(super) enum Next {
     /// Truncate the stream at this sequence first, because another node has assigned the later sequences to
     /// different events.
     Cut(Sequence),
-    /// Move it aside, and begin an empty replica with this event.
+    /// Move the stream aside, and start an empty replica at this sequence.
     Reset(Sequence),
-    /// Lead it, now that the log says so.
+    /// Lead the stream, because the log now names this node as the leader.
     Lead,
     /// Stop replicating.
     Stop,
@@ -269,7 +269,7 @@ impl Node {
         let mut place = Place::read(&self.directory, self.id)?;
         let stream = self.open()?;
         let mut source = Source::new(&stream, REPLICATE)?;
-        // From now on, a saved note waits for its replicas.
+        // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         self.host.follow(stream.clone());
         self.is_given = true;

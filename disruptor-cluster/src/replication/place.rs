@@ -42,7 +42,7 @@ pub(crate) struct Place {
     /// The last term that this replica has accepted. Leaders running earlier versions don't send a term.
     #[serde(default)]
     pub(crate) term: Option<Term>,
-    /// The ballot of its [`History`](super::term::History) while there is a term.
+    /// The ballot of this replica's [`History`](super::term::History), if there is a term.
     #[serde(default)]
     rank: Ballot,
     /// The id of the last term that this node has won.
@@ -119,7 +119,7 @@ impl Place {
         (self.leader, self.term) = (leader, term);
     }
 
-    /// Moves past the next record, which counts.
+    /// Advances past the next record, which is valid.
     pub(crate) fn pass(&mut self, record: &Record, stamp: &Stamp) {
         (self.log, self.checksum) = (self.log + 1, stamp.checksum());
         match record {
@@ -143,7 +143,7 @@ impl Place {
         }
     }
 
-    /// Moves past the next record, which doesn't count.
+    /// Advances past the next record, which is invalid.
     pub(crate) fn skip(&mut self) {
         self.log += 1;
         self.is_interrupted = true;
@@ -177,7 +177,7 @@ impl Place {
         }
     }
 
-    /// Replaces the file. A crash leaves the old or the new one.
+    /// Replaces the file atomically, so a crash leaves either the old or the new version.
     pub(crate) fn write(&self, directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         let write = || {

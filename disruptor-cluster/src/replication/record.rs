@@ -20,7 +20,7 @@ const WITH_STATES: u8 = 2;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
-/// Smaller records aren't compressed, which would gain little.
+/// Smaller records aren't compressed, because the gain would be small.
 const MIN_COMPRESSED_BYTES: usize = 256;
 
 /// One record of a replicated stream.
@@ -66,10 +66,10 @@ pub(crate) struct StatePart {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The node that leads, from a record on.
+/// The node that leads, starting at a given record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leader {
-    /// Increases with each such record.
+    /// Increases with each record that names a leader.
     pub(crate) epoch: u64,
     pub(crate) node: String,
     /// Distinguishes nodes with the same name but different disks.
@@ -184,7 +184,7 @@ impl Encoder {
     }
 }
 
-/// Puts the events of a record from `from` on into a batch.
+/// Copies a record's events into a batch, starting at sequence `from`.
 pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8], from: Sequence) {
     batch.begin(from.max(first));
     let mut begin = 0;

@@ -56,7 +56,7 @@ struct Part<'a> {
 impl Snapshot {
     /// Takes a snapshot of the leader's stream, and encodes it.
     pub(super) fn take(source: &Source, place: &Place) -> Result<Vec<u8>, Error> {
-        // Later states come through the log.
+        // States that are saved later are replicated through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= place.next);
         let snapshot = Self {
             log: place.log,

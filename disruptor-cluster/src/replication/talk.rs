@@ -25,7 +25,7 @@ pub(super) struct Beat {
     pub(super) next: Sequence,
 }
 
-/// The second value of a heartbeat.
+/// The fields that newer versions append to a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TermBeat {
     pub(super) ballot: Ballot,
@@ -189,7 +189,7 @@ pub(super) fn decode<T: DeserializeOwned>(message: &Message) -> Option<T> {
     postcard::from_bytes(&message.payload).ok()
 }
 
-/// Reads a value, and the second one that earlier versions don't send.
+/// Decodes a value, and the optional second value that only newer versions append.
 pub(super) fn decode_both<A: DeserializeOwned, B: DeserializeOwned>(bytes: &[u8]) -> Option<(A, Option<B>)> {
     let (first, rest) = postcard::take_from_bytes(bytes).ok()?;
     Some((first, postcard::from_bytes(rest).ok()))

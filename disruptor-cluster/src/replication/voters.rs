@@ -9,14 +9,15 @@ use tokio::time::Instant;
 use super::talk::Ack;
 use super::term::{MIN_QUORUM_VOTERS, majority};
 
-/// After how many leases a lagging voter is dropped, if three others remain.
+/// The number of lease periods after which a lagging voter is removed, provided that three other voters
+/// remain.
 const SURPLUS_LEASES: u32 = 2;
 
 #[derive(Debug)]
 struct Peer {
     ack: Ack,
     heard: Instant,
-    /// When it was last caught up, or last made progress.
+    /// When the replica was last caught up, or last made progress.
     kept_up: Instant,
 }
 
@@ -85,7 +86,7 @@ impl Voters {
         node != self.own && now - kept_up > timeout
     }
 
-    /// Returns the lagging voters, if the remaining ones aren't a majority.
+    /// Returns the lagging voters, if the other voters don't form a majority.
     pub(super) fn missing(&self, voters: &[String], timeout: Duration, now: Instant) -> Option<Vec<String>> {
         let lapsed: Vec<_> =
             voters.iter().filter(|node| self.has_lapsed(node, timeout, now)).cloned().collect();

@@ -125,7 +125,7 @@ fn diverged_replicas_stop_and_the_loser_is_moved_aside() {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = start_nats(&scratch);
         let mut nodes = ["a", "b"].map(|name| {
-            // Each begins a history of its own, as NATS has lost the other's.
+            // Each node starts its own history, because NATS has lost the other node's log.
             let mut node = Node::start(&server, &scratch, name, Consistency::Quorum);
             node.wait_to_lead();
             node.publish(&[name]);
@@ -161,7 +161,7 @@ fn a_clone_of_the_leader_with_its_name_is_no_second_leader() {
         a.wait_to_lead();
         let stale = a.stream();
         let clone = Node::start(&server, &other, "a", Consistency::Quorum);
-        // It reads the first node's new term, and so waits for it.
+        // The clone reads the first node's new term, and therefore waits for that node.
         clone.wait_to_have(1);
         assert_eq!(clone.stream().publisher().publish("no").err(), Some(PublishError::Standby));
         stale.publisher().publish("2").expect("published").wait().expect("committed");
@@ -302,7 +302,7 @@ fn servers_that_return_do_not_undo_a_resolve() {
         c.resolve();
         c.publish(&["2"]);
         c.kill();
-        // They are a majority of the voters that they know.
+        // These two nodes form a majority of the voters that they know about.
         for node in [&mut a, &mut b] {
             node.resume(&server);
         }

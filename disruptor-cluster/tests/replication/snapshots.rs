@@ -79,7 +79,7 @@ fn a_former_leader_cuts_its_tail_after_a_long_absence() {
         server.resume();
         second.wait_to_lead();
         second.publish(&["3"]);
-        // The log forgets the record with which the second node took over.
+        // Retention removes the record with which the second node took over.
         for next in 4..=43 {
             second.publish_random(1);
             second.wait_to_have(next);
@@ -107,7 +107,7 @@ fn saved_states_reach_a_standby_through_the_log() {
         first.wait_to_lead();
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
         first.publish(&["1", "2"]);
-        // It is larger than a message.
+        // The state is larger than a NATS message.
         let state = random(3 << 20);
         save(&first, &state);
         first.publish(&["3"]);
@@ -192,7 +192,7 @@ fn a_restarted_leader_keeps_a_state_that_is_newer_than_the_logs() {
         until("the log has it", || scratch.path().join("b/consumers/book/snapshot").exists());
         second.kill();
         first.publish(&["2"]);
-        // It is too large for the log.
+        // The state is too large for the log.
         let state = random(100_000);
         save(&first, &state);
         first.kill();

@@ -116,7 +116,7 @@ pub fn serve(server: &tiny_http::Server, figures: &Mutex<BTreeMap<Symbol, Figure
                 },
             }
         };
-        // A client that has left needs no answer.
+        // Ignore the error, because the client may have disconnected.
         let _ =
             request.respond(tiny_http::Response::from_string(answer.to_string()).with_status_code(status));
     }

@@ -10,9 +10,9 @@ use crate::message::{Order, Side, Trade};
 /// The resting orders for one symbol.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Book {
-    /// By price. The highest is the best.
+    /// Buy orders by price. The highest price is the best.
     buys: BTreeMap<u64, VecDeque<Order>>,
-    /// By price. The lowest is the best.
+    /// Sell orders by price. The lowest price is the best.
     sells: BTreeMap<u64, VecDeque<Order>>,
 }
 
@@ -74,7 +74,7 @@ impl Book {
         (self.sells.keys().next().copied(), self.buys.keys().next_back().copied())
     }
 
-    /// Returns a waiting order.
+    /// Returns a resting order.
     #[must_use]
     pub fn find(&self, id: u64) -> Option<&Order> {
         self.buys.values().chain(self.sells.values()).flatten().find(|order| order.id == id)
@@ -86,7 +86,7 @@ impl Book {
         self.buys.values().chain(self.sells.values()).map(VecDeque::len).sum()
     }
 
-    /// Whether no order waits.
+    /// Whether the book has no resting orders.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.buys.is_empty() && self.sells.is_empty()

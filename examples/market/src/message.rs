@@ -18,7 +18,7 @@ pub enum Market {
     Accepted(Order),
     /// An order that failed the risk check, with the reason.
     Refused(u64, String),
-    /// Two orders have met.
+    /// Two orders have matched.
     Trade(Trade),
     /// The trades of a minute.
     Bar(Bar),
@@ -59,7 +59,7 @@ pub struct Order {
     /// When the client sent it, in milliseconds since 1970.
     #[serde(default)]
     pub time: u64,
-    /// How much of it has traded. `quantity` is what is left.
+    /// The filled quantity. `quantity` is the remaining quantity.
     #[serde(default)]
     pub filled: u64,
 }
@@ -75,7 +75,7 @@ pub enum Side {
     Sell,
 }
 
-/// Two orders that have met.
+/// A match between two orders.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Trade {
     /// What was traded.
@@ -110,7 +110,7 @@ pub struct Bar {
 pub struct Twap {
     /// The next part.
     pub part: Order,
-    /// The number of parts that are left, with this one.
+    /// The number of remaining parts, including this part.
     pub parts: u64,
     /// The time between two parts, in milliseconds.
     pub pause: u64,
@@ -139,7 +139,7 @@ impl TryFrom<String> for Symbol {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        // The content of an empty slot has no name.
+        // The placeholder in an empty slot has an empty symbol.
         if text.is_empty() { Ok(Self::default()) } else { text.parse() }
     }
 }

@@ -16,7 +16,7 @@ const HIGH_EXPOSURE: i64 = MAX_EXPOSURE / 5 * 4;
 /// Accepts or refuses each order.
 #[derive(Debug, Default)]
 pub struct Risk {
-    /// For each account, what it would own if all its orders traded.
+    /// The position that each account would have if all its orders were filled.
     exposures: BTreeMap<u32, i64>,
 }
 

@@ -20,7 +20,7 @@ pub struct Storage {
     waiting: RefCell<Waiting>,
 }
 
-/// What isn't written yet, with the sequence of each message.
+/// The messages that haven't been written yet, with their sequences.
 #[derive(Default)]
 struct Waiting {
     trades: Vec<(i64, Trade)>,

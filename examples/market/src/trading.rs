@@ -72,7 +72,7 @@ impl Agent<Market> for Trading {
             Market::Twap(Twap { part, parts, pause }) if *parts > 0 => {
                 context.publish(Market::Order(part.clone()))?;
                 let rest = Twap { part: part.clone(), parts: parts - 1, pause: *pause };
-                // A timer of the stream also fires after a restart.
+                // The stream's timers are durable, so this also fires after a restart.
                 context.publish_at(context.time() + Duration::from_millis(*pause), Market::Twap(rest))?;
             }
             _ => {}

@@ -255,7 +255,8 @@ impl Leading<'_> {
                         self.beat_at(self.sent.0, self.sent.1).await;
                         return Ok(self.after_end());
                     }
-                    // The commit waits for the standbys, so they don't wait for a tick.
+                    // The commit depends on the standbys' acks, so notify them now instead of at the next
+                    // tick.
                     if self.node.is_quorum() && self.term.voters.len() > 1 {
                         self.beat().await;
                     }
@@ -285,7 +286,7 @@ impl Leading<'_> {
                     _ => {}
                 },
                 Some(ask) = asks.next() => self.respond(ask).await?,
-                // Commands that come at the end of a handover are left for the standby.
+                // Commands that arrive at the end of a handover stay queued until this node is a standby.
                 command = self.node.commands.recv(), if !hands_over => match command {
                     Some(Command::Promote(_)) => {}
                     Some(Command::Stop(limit)) => self.begin_end(None, limit, Next::Stop),
@@ -301,7 +302,7 @@ impl Leading<'_> {
         }
     }
 
-    /// Does the work that requires that no record is in flight.
+    /// Does the work that is only safe while no record is in flight.
     async fn use_quiet_moment(&mut self, timeout: Duration) {
         if Instant::now() < self.next_leader_check {
             return self.begin_epoch().await;
@@ -381,7 +382,7 @@ impl Leading<'_> {
         waiting.saturating_mul(size / events) >= self.record_size()
     }
 
-    /// Sends a record. With a term, it is the first of the next epoch.
+    /// Sends a record. If a term is given, the record starts the next epoch.
     async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let (bytes, epoch) = (message.len(), self.place.epoch() + u64::from(term.is_some()));
         let stamp = Stamp::new(&message, epoch, self.sent.1, term).of_generation(self.term.ballot.generation);

@@ -214,7 +214,7 @@ impl Standby<'_> {
         if beat.log >= self.announced.0 {
             self.announced = (beat.log, term.and_then(|it| it.checksum));
         }
-        // A later term has no fewer records, unless the log was rebuilt.
+        // A later term has at least as many records, unless the log was rebuilt.
         self.must_check_log |= !self.is_detached && beat.log < place.log && beat.epoch > place.epoch();
         (self.beat, self.end) = (Some((Instant::now(), term)), beat.next);
         if !self.is_detached {
@@ -288,7 +288,7 @@ impl Standby<'_> {
                     Taken::After(next) => return Ok(Some(next)),
                 },
                 Ok(Entry::Removed) => return Err(Error::Log),
-                // The heartbeat may be older than a rollback.
+                // The heartbeat may have been sent before the log was rolled back.
                 Ok(Entry::Next) | Err(Error::Log) => {
                     self.must_check_log = true;
                     break;

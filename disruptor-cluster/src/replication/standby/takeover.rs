@@ -21,7 +21,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay after this node's bid for leadership was rejected.
 const REJECTED_BID_DELAY: Duration = Duration::from_millis(50);
 
-/// For how many leaderless leases a node defers to a replica with more events.
+/// The number of lease periods without a leader during which a node defers to a replica with more events.
 const PATIENT_LEASES: u32 = 4;
 
 /// A standby's election state.
@@ -40,15 +40,15 @@ pub(super) struct Takeover {
     heard: Instant,
     /// The earliest time at which this node may stand for election.
     not_before: Instant,
-    /// Whether it has let others stand first since the last heartbeat.
+    /// Whether this node has let other nodes stand for election first since the last heartbeat.
     has_given_way: bool,
-    /// Whether it has just confirmed that the log doesn't continue its history.
+    /// Whether this node has just confirmed that the log doesn't continue its history.
     has_rechecked: bool,
 }
 
 impl Takeover {
     pub(super) fn new(place: &Place, own_name: &str) -> Self {
-        // A clone of the leader's disk has another name.
+        // A node started from a clone of the leader's disk has a different node name.
         let is_due = place.is_leader() && place.leader.as_ref().is_some_and(|it| it.node == own_name);
         Self { is_due, ..Self::waiting(None) }
     }
@@ -95,7 +95,7 @@ impl Standby<'_> {
     pub(super) fn due(&mut self) -> Instant {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
         let is_first = self.copy.place.leader.is_none();
-        // Before a rebuild, the other replicas get a lease to start.
+        // Before rebuilding the log, give the other replicas one lease period to start.
         let is_at_once = is_first || is_due && !self.is_detached || self.node.resolves();
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
@@ -182,7 +182,7 @@ impl Standby<'_> {
         gives_way
     }
 
-    /// Returns the number of the log's last record, and its headers if it is there.
+    /// Returns the number of the log's last record, and its headers if the record still exists.
     async fn last_record(&self) -> Result<(u64, Option<Stamp>), Error> {
         let last = self.log.last().await?;
         let entry = if last == 0 { Entry::Next } else { self.log.get_surely(last).await? };
@@ -240,7 +240,7 @@ impl Standby<'_> {
         let stamp = Stamp::new(&message, term.ballot.epoch, place.checksum, Some(&term))
             .of_generation(term.ballot.generation);
         let response = self.log.append(message, &stamp, after).await?;
-        // Without a response, the log shows whether this node leads.
+        // If there is no response, reading the log will show whether this node leads.
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
         match response.map_err(|late| Error::nats("take over", late))? {
             Ok(accepted) if accepted.sequence == after + 1 => {

@@ -39,7 +39,7 @@ pub fn serve(listener: &TcpListener, gate: &Gate, stream: &Stream, state: &Arc<M
 struct Session {
     input: BufReader<TcpStream>,
     output: TcpStream,
-    /// The number of the next message from the client, and to it.
+    /// The next inbound and outbound FIX sequence numbers.
     expected: u64,
     next: u64,
     client: String,

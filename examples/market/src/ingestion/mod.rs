@@ -29,7 +29,7 @@ impl Gate {
     /// Publishes a new order, and returns its number.
     ///
     /// # Errors
-    /// Returns an error if the exchange takes no orders.
+    /// Returns an error if the exchange isn't accepting orders.
     pub fn submit(&mut self, order: Order) -> Result<(u64, Receipt), PublishError> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         Ok((id, self.repeat(Order { id, ..order })?))

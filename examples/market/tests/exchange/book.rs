@@ -4,7 +4,7 @@ use market::book::Book;
 use market::message::{Order, Side, Trade};
 use proptest::prelude::*;
 
-/// Trades with the best of all waiting orders, the oldest first.
+/// Matches against the best-priced resting order, taking the oldest first.
 fn naive(waiting: &mut Vec<Order>, mut order: Order) -> Vec<Trade> {
     let mut trades = Vec::new();
     while order.quantity > 0 {

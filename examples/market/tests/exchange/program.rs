@@ -1,4 +1,4 @@
-//! The program as users run it, also killed at random moments.
+//! Tests the binary as users run it, including killing it at random moments.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
