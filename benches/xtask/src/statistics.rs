@@ -114,8 +114,8 @@ mod tests {
             ratio(&own, &collapsed),
             Some(Ratio { best: 60.0, median: 40.0, at_least: true, median_at_least: true })
         );
-        // One of three rounds is only a bound. It matters with a ratio of 20, which is the median, but not
-        // with 60.
+        // The peer times out in one of three rounds. That round's ratio is 20 in the first case, which isn't
+        // the median, and 3 in the second case, which is.
         for (bound, median, median_at_least) in [(1.5, 10.0, false), (10.0, 3.0, true)] {
             let sometimes = [Rate(1.0), Below(bound), Rate(20.0)];
             let expected = Ratio { best: 1.5, median, at_least: false, median_at_least };

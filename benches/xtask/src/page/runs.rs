@@ -47,7 +47,7 @@ impl<'a> Runs<'a> {
         letter(place.expect("all conditions of the figures are listed"))
     }
 
-    /// The reference to the run for timings and rates. It includes a mark if other load disturbed the run.
+    /// Like `letter`, but appends "(busy)" if other load disturbed the run. Used for timings and rates.
     pub(super) fn timed(&self, conditions: &Conditions) -> String {
         let letter = self.letter(conditions);
         if disturbance(conditions).is_some() { letter + " (busy)" } else { letter }
