@@ -2,21 +2,43 @@
 #![cfg(target_os = "linux")]
 
 use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::num::NonZero;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{PROGRAM, Server};
+use crate::common::{PROGRAM, Server, serve};
 use pty_process::Size;
 use pty_process::blocking::{Command, Pty, open};
+use serde_json::json;
 use vt100::{Color, Parser};
 
-/// Four stages, of which the third takes a while for each event.
-const SLOW: &[u8] =
-    br#"{"name": "orders", "flow": "< journal -> check -> enrich -> score -> store >", "stages": {
-    "check": {"filter": ".quantity >= 0"}, "enrich": {"map": ".total = .quantity * .price"},
-    "score": {"map": "([range(20000)] | length) as $n | .score = $n"}, "store": {"file": {}}}}"#;
+/// Starts a server whose pipeline has four stages. The third is a webhook to a listener that never responds.
+fn start_with_slow_stage() -> (Server, TcpListener) {
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let target = silent.local_addr().expect("an address").to_string();
+    let directory = tempfile::tempdir().expect("a directory");
+    let config = directory.path().join("config.json");
+    std::fs::write(&config, json!({"allow": {"targets": [target]}}).to_string()).expect("written");
+    let (process, url) =
+        serve(directory.path(), "127.0.0.1:0", &["--config", config.to_str().expect("UTF-8")]);
+    let server = Server { process, url, directory };
+    let definition = json!({
+        "name": "orders",
+        "flow": "< journal -> check -> enrich -> score -> store >",
+        "stages": {
+            "check": {"filter": ".quantity >= 0"},
+            "enrich": {"map": ".total = .quantity * .price"},
+            "score": {"http": {"url": format!("http://{target}/")}},
+            "store": {"file": {}},
+        },
+    });
+    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    let created = server.feed(&["pipeline", "create", "--file", "-"], definition.to_string().as_bytes());
+    assert!(created.status.success());
+    (server, silent)
+}
 
 struct Terminal {
     pty: Arc<Pty>,
@@ -29,7 +51,7 @@ impl Terminal {
         let (pty, pts) = open().expect("a terminal");
         pty.resize(Size::new(rows, columns)).expect("resized");
         let program = Command::new(PROGRAM)
-            .args(["top", "--every", "0.3", "--backlog", "500", "--url", &server.url])
+            .args(["top", "--interval", "0.3", "--backlog", "500", "--url", &server.url])
             .env("TERM", "xterm-256color")
             .env_remove("NO_COLOR")
             .env(variable.0, variable.1)
@@ -70,17 +92,11 @@ impl Terminal {
 
 #[test]
 fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
-    let server = Server::start();
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
-    assert!(server.feed(&["pipeline", "create", "--file", "-"], SLOW).status.success());
-    // Too much for `score`, and little for the other stages even on a busy machine.
-    let rate = if cfg!(debug_assertions) { "300" } else { "2000" };
-    let mut load =
-        server.command(&["event", "generate", "orders", "--rate", rate]).spawn().expect("the program");
+    let (server, _silent) = start_with_slow_stage();
+    server.run(&["event", "generate", "orders", "--rate", "100000", "--count", "600"]);
     for (rows, columns) in [(24, 80), (50, 160)] {
         let mut terminal = Terminal::start(&server, rows, columns, ("A", "B"));
-        let shown = terminal.wait_for(&["! orders/score: score is", "LATENCY", "q quit", "s sort"]);
-        // On a busy machine, writing files may be slow, too.
+        let shown = terminal.wait_for(&["! orders/score: ", "LATENCY", "q quit", "s sort"]);
         let marked = shown.lines().find(|line| line.starts_with("! "));
         assert!(marked.is_some_and(|line| line.contains("score")), "{shown}");
         assert!(shown.lines().all(|line| line.chars().count() <= columns.into()), "{shown}");
@@ -89,15 +105,11 @@ fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
         terminal.press("q");
         assert!(terminal.program.wait().expect("its end").success());
     }
-    load.kill().expect("killed");
-    load.wait().expect("ended");
 }
 
 #[test]
 fn no_color_turns_colours_off() {
-    let server = Server::start();
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
-    assert!(server.feed(&["pipeline", "create", "--file", "-"], SLOW).status.success());
+    let (server, _silent) = start_with_slow_stage();
     server.run(&["pipeline", "stop", "orders"]);
     let colours = |variable| {
         let mut terminal = Terminal::start(&server, 24, 80, variable);
