@@ -309,7 +309,7 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
             pair.call(B, PUBLISH, &[key], "1").expect(200).json(),
             json!({"sequence": 0, "events": 1})
         );
-        let again = pair.call(B, &format!("{PUBLISH}?kind=order"), &[key], "1").expect(200).json();
+        let again = pair.call(B, &format!("{PUBLISH}?timeout=30"), &[key], "1").expect(200).json();
         assert_eq!(again["duplicate"], true);
         let refused = call(standby, PUBLISH, &[&format!("Authorization: Bearer {secret}")], "2").expect(401);
         assert!(refused.header("www-authenticate").is_some(), "{refused:?}");

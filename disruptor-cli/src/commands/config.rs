@@ -12,12 +12,12 @@ use crate::contexts::Target;
 use crate::failure::{Code, Failure};
 use crate::output::show;
 
-/// A configuration with every setting.
+/// A configuration with the common settings.
 const EXAMPLE: &str = include_str!("../example.toml");
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
-    /// Print an example configuration with every setting
+    /// Print an example configuration with the common settings
     #[command(after_help = "Example:\n  disruptor config example > disruptor.toml")]
     Example,
     /// Check a configuration, and show every error with its location
