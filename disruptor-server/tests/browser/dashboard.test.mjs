@@ -186,7 +186,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.until("#events li", (events) => events.length === 79);
       await tab.fill("#events-from", "yesterday");
       await tab.press("Enter");
-      await tab.see("#events-status", "“yesterday” is no sequence and no time");
+      await tab.see("#events-status", "“yesterday” is not a sequence or a time");
     }));
 
   it("charts show the time before a restart, also by keyboard and as a table", () => {
