@@ -97,17 +97,35 @@ export class Tab {
    * @param {string} [text]
    */
   async click(selector, text = "") {
-    await this.see(selector, text);
+    // A refresh of the page may replace the element between finding it and clicking it.
+    do {
+      await this.see(selector, text);
+    } while (!(await this.#tryClick(selector, text)));
+  }
+
+  /**
+   * Returns false if the element is no longer in the page.
+   * @param {string} selector
+   * @param {string} text
+   */
+  async #tryClick(selector, text) {
     for (const element of await this.page.$$(selector)) {
       const isWanted = await element.evaluate(
         (element, text) => element.checkVisibility() && (element.textContent ?? "").includes(text),
         text,
       );
       if (isWanted) {
-        await element.click();
-        return;
+        try {
+          await element.click();
+          return true;
+        } catch (error) {
+          if (await element.evaluate((element) => element.isConnected)) {
+            throw error;
+          }
+        }
       }
     }
+    return false;
   }
 
   /**
