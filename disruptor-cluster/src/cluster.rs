@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::blocking::outside_runtime;
 use crate::listing::List;
+use crate::presence::Presence;
 use crate::{Access, Error, Settings};
 
 /// The timeout for JetStream requests.
@@ -38,6 +39,7 @@ pub struct Cluster {
     context: jetstream::Context,
     disconnects: Disconnects,
     link: Arc<Mutex<Link>>,
+    pub(crate) presence: Presence,
     /// The list of pipelines as it was last read.
     pub(crate) last_list: Mutex<Option<List>>,
     /// Dropped last, because the connection uses it.
@@ -106,8 +108,11 @@ impl Cluster {
             })
             // Two unanswered pings close the connection to a dead server.
             .ping_interval(Duration::from_secs(1))
+            // The first two attempts have no delay. If the local server has failed, a leader is then connected
+            // to another server before the standbys conclude that its process has exited.
             .reconnect_delay_callback(|attempts| {
-                (Duration::from_millis(20) * attempts.min(100) as u32).min(MAX_RECONNECT_DELAY)
+                let delayed = attempts.saturating_sub(2).min(100) as u32;
+                (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
             });
         let client = runtime
             .block_on(options.connect(servers.clone()))
@@ -120,7 +125,8 @@ impl Cluster {
         }
         runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
         let (disconnects, last_list) = (Disconnects(watched), Mutex::default());
-        Ok(Arc::new(Self { settings, client, context, disconnects, link, last_list, runtime: Some(runtime) }))
+        let (presence, runtime) = (Presence::start(&client, runtime.handle(), &settings), Some(runtime));
+        Ok(Arc::new(Self { settings, client, context, disconnects, link, presence, last_list, runtime }))
     }
 
     /// Waits briefly for a connection, if there is none. `action` completes "cannot …" in the error.

@@ -13,6 +13,7 @@ mod error;
 mod list;
 mod listing;
 pub mod membership;
+mod presence;
 mod provision;
 pub mod replication;
 mod requests;

@@ -39,6 +39,8 @@ impl Standing {
 pub(super) struct Candidate {
     pub(super) own: Standing,
     pub(super) voters: Vec<String>,
+    /// A node whose process has exited. The poll doesn't wait for that node's response.
+    pub(super) exited: Option<String>,
     pub(super) is_quorum: bool,
     /// Whether this node still defers to a replica with more events. That replica may never succeed in taking
     /// over.
@@ -79,12 +81,15 @@ impl Candidate {
     }
 
     fn is_decided(&self, responses: &[Standing]) -> bool {
-        let has_responded =
-            |node: &String| *node == self.own.node || responses.iter().any(|it| it.node == *node);
+        let is_settled = |node: &String| {
+            *node == self.own.node
+                || self.exited.as_ref() == Some(node)
+                || responses.iter().any(|it| it.node == *node)
+        };
         // A replica that is detached from the log may not even know the current voters.
         let is_informed = self.own.is_attached && !self.own.is_blank();
         is_informed
-            && (self.voters.iter().all(has_responded)
+            && (self.voters.iter().all(is_settled)
                 || self.has_quorum() && self.judge(responses) == Verdict::Stand)
     }
 
@@ -154,7 +159,7 @@ mod tests {
 
     fn candidate(own: Standing, voters: &[&str]) -> Candidate {
         let voters = voters.iter().map(|&node| node.to_owned()).collect();
-        Candidate { own, voters, is_quorum: true, is_patient: false }
+        Candidate { own, voters, exited: None, is_quorum: true, is_patient: false }
     }
 
     #[test]
@@ -168,6 +173,18 @@ mod tests {
         let both = [standing("a", 2, 11), standing("c", 2, 10)];
         assert_eq!(b.judge(&both), Verdict::Stand);
         assert_eq!(Candidate { is_patient: true, ..b }.judge(&both), Verdict::Defer);
+    }
+
+    #[test]
+    fn a_poll_does_not_wait_for_an_exited_leader_and_does_not_count_it() {
+        let (b, ahead) = (candidate(standing("b", 2, 10), &["a", "b", "c"]), [standing("c", 2, 11)]);
+        assert!(!b.is_decided(&ahead));
+        let b = Candidate { exited: Some("a".into()), ..b };
+        assert_eq!((b.is_decided(&ahead), b.judge(&ahead)), (true, Verdict::Defer));
+        assert_eq!(
+            (b.is_decided(&[]), b.judge(&[])),
+            (false, Verdict::Missing(vec!["a".into(), "c".into()]))
+        );
     }
 
     #[test]

@@ -234,6 +234,12 @@ impl Replication {
         self.details.borrow().clone()
     }
 
+    /// Returns [`Details::is_available`] without copying the other details.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.details.borrow().is_available
+    }
+
     /// Makes this replica's history authoritative, and makes this node the leader and only voter. Other
     /// replicas move conflicting events aside. Use this when too many replicas are permanently lost, or when
     /// the replicas have [diverged](Error::Diverged). The call returns immediately, and the node keeps trying

@@ -1,6 +1,7 @@
 //! Replicated streams with a real nats-server: `ci/nats cargo test -p disruptor-cluster --
 //! --include-ignored`.
 
+mod failover;
 mod nodes;
 mod recovery;
 mod servers;

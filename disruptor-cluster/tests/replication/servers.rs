@@ -1,11 +1,13 @@
 //! NATS servers on this machine, for the tests.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::Stream;
+use futures_util::StreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::Nats;
 
@@ -41,6 +43,23 @@ impl Server {
                 .expected_last_sequence(log.cached_info().state.last_sequence);
             let sent = context.send_publish("disruptor.disruptor.orders.log.1", message).await.expect("sent");
             sent.await.expect("it fits");
+        });
+    }
+
+    /// Waits until `node` has responded to the pings of this many other nodes.
+    pub(crate) fn wait_for_pings(&self, node: &str, others: usize) {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        runtime.block_on(async {
+            let client = async_nats::connect(self.url()).await.expect("connected");
+            let subject = format!("disruptor.disruptor.{node}.node-ping");
+            let mut pings = client.subscribe(subject.clone()).await.expect("subscribed");
+            let mut inboxes = HashSet::new();
+            while inboxes.len() < others {
+                inboxes.insert(pings.next().await.expect("connected").reply.map(|to| to.to_string()));
+            }
+            pings.unsubscribe().await.expect("unsubscribed");
+            // The node responds to pings in order.
+            client.request(subject, "".into()).await.expect("a response");
         });
     }
 

@@ -267,6 +267,11 @@ impl Cluster {
         self.with_replication(name, Replication::details)
     }
 
+    /// Whether this server knows a leader of the pipeline that accepts events.
+    pub(crate) fn is_available(&self, name: &str) -> bool {
+        self.with_replication(name, Replication::is_available) == Some(true)
+    }
+
     /// Calls a function with a pipeline's `Replication`. The function must not block.
     fn with_replication<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
         lock(&self.replicas).get(name)?.replication.as_ref().map(call)

@@ -51,12 +51,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request waits for a handover, or for a pipeline that another server has just created. Both
-/// normally finish within one second, which is how long a client would wait before retrying.
+/// How long a request waits for a new leader, or for a pipeline that another server has just created. Both
+/// normally take less than one second, which is how long a client would wait before retrying.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a request polls while it waits for a leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The address of the client that has sent a request.
 #[derive(Clone, Copy, Debug)]
@@ -104,19 +104,29 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
 
 /// Returns the status of a replicated pipeline. Waits briefly if a leader is expected soon.
 async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
-    let mut deadline = None;
-    loop {
-        let status = cluster.status(pipeline);
-        let is_known = match &status {
+    let mut status = None;
+    wait_briefly(|| {
+        status = cluster.status(pipeline);
+        match &status {
             Some(Status { role: Role::Leader, .. } | Status { problem: Some(_), .. }) => true,
-            Some(status) => status.leader.as_ref().is_some_and(|leader| leader != cluster.node()),
+            Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
             None => app.pipelines.get(pipeline).is_some(),
-        };
-        if is_known || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
-            return status;
+        }
+    })
+    .await;
+    status
+}
+
+/// Waits for at most [`LEADER_TIMEOUT`] until `check` returns true. Returns its last result.
+async fn wait_briefly(mut check: impl FnMut() -> bool) -> bool {
+    let mut deadline = None;
+    while !check() {
+        if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT) {
+            return false;
         }
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
+    true
 }
 
 impl Leader {
@@ -192,13 +202,20 @@ impl Leader {
             .pool(self.cluster.ca_file())
             .map_err(|detail| Failure::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
-        let mut abandoned = Box::pin(self.abandoned(Arc::clone(app)));
+        let leader = Arc::new(self);
+        let mut abandoned = Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
         let response = tokio::select! {
             biased;
             response = sent => match response {
                 Ok(response) => response,
-                Err(error) if error.is_connect() => return Err(unreachable(&node, &error)),
-                Err(error) => return Err(unanswered(&node, &cause(&error))),
+                Err(error) => {
+                    let failure = if error.is_connect() {
+                        unreachable(&node, &error)
+                    } else {
+                        unanswered(&node, &cause(&error))
+                    };
+                    return Err(leader.after_failover(failure).await);
+                }
             },
             reason = &mut abandoned => return Err(unanswered(&node, reason)),
         };
@@ -236,10 +253,20 @@ impl Leader {
         Ok(response)
     }
 
+    /// Delays a connection error briefly, because the leader may have crashed. If another server takes over
+    /// meanwhile, the client may retry at once.
+    async fn after_failover(&self, failure: Failure) -> Failure {
+        let has_successor = || {
+            let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
+            leader.is_some_and(|leader| leader != self.node) && self.cluster.is_available(&self.pipeline)
+        };
+        if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
+    }
+
     /// Completes, with the reason, when the leader's response is no longer worth waiting for. A timeout
     /// wouldn't work, because NDJSON streams may last forever. Waiting for the connection to close wouldn't
     /// work either, because a machine that loses power doesn't close its connections.
-    async fn abandoned(self, app: Shared) -> &'static str {
+    async fn abandoned(self: Arc<Self>, app: Shared) -> &'static str {
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if app.is_stopping() {

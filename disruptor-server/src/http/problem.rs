@@ -104,7 +104,7 @@ impl IntoResponse for Failure {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if let Some(retry) = self.0.retry_after {
-            headers.insert(RETRY_AFTER, HeaderValue::from(retry.as_secs().max(1)));
+            headers.insert(RETRY_AFTER, HeaderValue::from(retry.as_millis().div_ceil(1000) as u64));
         }
         if status == StatusCode::UNAUTHORIZED {
             let realm = HeaderValue::from_static("Bearer realm=\"disruptor\"");

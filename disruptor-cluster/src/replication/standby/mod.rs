@@ -19,6 +19,7 @@ use super::recent::Recent;
 use super::talk::{Ack, Ask, TermBeat};
 use super::term::{Ballot, majority};
 use crate::Error;
+use crate::presence::ExitWatch;
 use takeover::Takeover;
 
 /// How often the checkpoint is stored.
@@ -37,6 +38,8 @@ struct Standby<'a> {
     log: &'a Log,
     copy: StreamCopy<'a>,
     takeover: Takeover,
+    /// Watches the process of the node that the log names as the leader.
+    leader_exit: Option<ExitWatch>,
     /// Records received directly from the leader. The standby subscribes only while it is caught up, because
     /// on a slow link these records would delay the older records that it needs.
     recent: Option<Recent>,
@@ -77,6 +80,13 @@ fn promises(place: &Place) -> (u64, u64, Ballot) {
     (place.epoch(), place.term_id(), place.rank())
 }
 
+async fn exit_changed(watch: &mut Option<ExitWatch>) {
+    match watch {
+        Some(watch) => watch.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
 impl Node {
     /// Follows the log until this node leads, or until the stream's files must be changed.
     pub(super) async fn follow(
@@ -90,6 +100,7 @@ impl Node {
         let copy = StreamCopy::new(stream, source, place, self.is_quorum())?;
         let mut standby = Standby {
             takeover: Takeover::new(copy.place, self.own_name()),
+            leader_exit: None,
             node: self,
             log,
             recent: None,
@@ -137,6 +148,7 @@ impl Standby<'_> {
                     Err(error) => return Err(error),
                 }
             }
+            self.watch_leader();
             self.settle().await?;
             if let Some(next) = self.is_done()? {
                 return Ok(next);
@@ -156,6 +168,8 @@ impl Standby<'_> {
                     Some(beat) => self.hear(&beat).await,
                     None => beats = self.node.talk.hear_beats().await?,
                 },
+                // The leader may have written records that it never announced.
+                () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
                 () = std::future::ready(()), if self.is_behind() => {}
                 () = tokio::time::sleep_until(due) => match self.take_over().await {
                     Ok(true) => return Ok(Next::Lead),
@@ -170,6 +184,21 @@ impl Standby<'_> {
                 () = tokio::time::sleep_until(check) => {}
             }
         }
+    }
+
+    /// Watches the current leader's process. Under `async`, a needless failover would lose acknowledged events,
+    /// so a standby always waits for the lease.
+    fn watch_leader(&mut self) {
+        let leader = self.copy.place.leader.as_ref().map(|leader| leader.node.as_str());
+        let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
+        if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
+            self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
+        }
+    }
+
+    /// Returns the leader's name if its process has exited.
+    fn exited_leader(&self) -> Option<&str> {
+        self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
     /// Returns the next step if this node has left the voters, or if the stream should be offered to the host
@@ -445,7 +474,8 @@ impl Standby<'_> {
         });
         // After a restart, the log still names this node.
         let leader = place.leader.as_ref().filter(|leader| leader.node != self.node.own_name());
-        self.node.tell(is_served && leader.is_some() && problem.is_none(), |status| {
+        let has_leader = leader.is_some() && self.exited_leader().is_none();
+        self.node.tell(is_served && has_leader && problem.is_none(), |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
             (status.epoch, status.next, status.lag, status.problem) = (place.epoch(), next, lag, problem);
         });

@@ -21,6 +21,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay after this node's bid for leadership was rejected.
 const REJECTED_BID_DELAY: Duration = Duration::from_millis(50);
 
+/// How long a node lets the others stand for election first, after the leader's process has exited. All
+/// standbys detect the exit at nearly the same time.
+const HEAD_START: Duration = Duration::from_millis(100);
+
 /// The number of lease periods without a leader during which a node defers to a replica with more events.
 const PATIENT_LEASES: u32 = 4;
 
@@ -96,7 +100,8 @@ impl Standby<'_> {
         let Takeover { is_due, heard, not_before, .. } = self.takeover;
         let is_first = self.copy.place.leader.is_none();
         // Before rebuilding the log, give the other replicas one lease period to start.
-        let is_at_once = is_first || is_due && !self.is_detached || self.node.resolves();
+        let is_vacant = is_due || self.exited_leader().is_some();
+        let is_at_once = is_first || is_vacant && !self.is_detached || self.node.resolves();
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
 
@@ -129,6 +134,7 @@ impl Standby<'_> {
         let candidate = Candidate {
             own: self.node.show(self.copy.place, self.copy.replica.next_sequence(), !is_rebuild),
             voters: self.copy.place.voters(),
+            exited: self.exited_leader().map(str::to_owned),
             is_quorum: self.copy.is_quorum,
             is_patient: (is_rebuild || !self.takeover.is_due)
                 && self.takeover.heard.elapsed() < lease * PATIENT_LEASES,
@@ -177,7 +183,8 @@ impl Standby<'_> {
         let leader = tokio::time::timeout(lease / 5, self.log.leader()).await;
         let gives_way = nearest.is_some() && leader.is_ok_and(|leader| leader.ok().flatten() == nearest);
         if gives_way {
-            (self.takeover.has_given_way, self.takeover.not_before) = (true, Instant::now() + lease / 4);
+            let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
+            (self.takeover.has_given_way, self.takeover.not_before) = (true, Instant::now() + delay);
         }
         gives_way
     }

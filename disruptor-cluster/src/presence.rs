@@ -1,0 +1,174 @@
+//! Detects that another node's process has exited, without waiting for a timeout.
+//!
+//! When a process exits, the kernel closes its connection, and NATS removes its subscriptions. From then on,
+//! NATS itself responds to a ping for that node with the status "no responders". A machine that loses power
+//! closes no connections, so only the lease detects that failure.
+//!
+//! The result is a hint. A node that is reconnecting to NATS can be mistaken for a node that has exited.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::{Client, StatusCode};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::Settings;
+
+/// How often a watched node is pinged.
+const PING_INTERVAL: Duration = Duration::from_millis(40);
+
+/// How long a node must be absent before it counts as exited. A node whose NATS server has failed needs this
+/// time to connect to another server.
+const MIN_ABSENCE: Duration = Duration::from_millis(30);
+
+/// Responds to other nodes' pings, and pings the nodes that are being watched.
+#[derive(Debug)]
+pub(crate) struct Presence {
+    client: Client,
+    runtime: Handle,
+    cluster: String,
+    lease: Duration,
+    /// All streams share one watch for each node.
+    watches: Mutex<HashMap<String, Weak<watch::Receiver<bool>>>>,
+}
+
+/// Reports whether a node has exited. The node is pinged for as long as one of these values exists.
+#[derive(Debug)]
+pub(crate) struct ExitWatch {
+    pub(crate) node: String,
+    has_exited: watch::Receiver<bool>,
+    _shared: Arc<watch::Receiver<bool>>,
+}
+
+impl ExitWatch {
+    pub(crate) fn has_exited(&self) -> bool {
+        *self.has_exited.borrow()
+    }
+
+    /// Waits until [`has_exited`](Self::has_exited) changes.
+    pub(crate) async fn changed(&mut self) {
+        if self.has_exited.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+impl Presence {
+    pub(crate) fn start(client: &Client, runtime: &Handle, settings: &Settings) -> Self {
+        let presence = Self {
+            client: client.clone(),
+            runtime: runtime.clone(),
+            cluster: settings.cluster.clone(),
+            lease: settings.lease,
+            watches: Mutex::default(),
+        };
+        runtime.spawn(respond(client.clone(), presence.subject(&settings.node)));
+        presence
+    }
+
+    fn subject(&self, node: &str) -> String {
+        format!("disruptor.{}.{node}.node-ping", self.cluster)
+    }
+
+    pub(crate) fn watch(&self, node: &str) -> ExitWatch {
+        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        watches.retain(|_, watch| watch.strong_count() > 0);
+        let shared = watches.get(node).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (sender, receiver) = watch::channel(false);
+            self.runtime.spawn(ping(self.client.clone(), self.subject(node), self.lease, sender));
+            Arc::new(receiver)
+        });
+        watches.insert(node.to_owned(), Arc::downgrade(&shared));
+        ExitWatch { node: node.to_owned(), has_exited: watch::Receiver::clone(&shared), _shared: shared }
+    }
+}
+
+async fn respond(client: Client, subject: String) -> Option<()> {
+    let mut pings = client.subscribe(subject).await.ok()?;
+    loop {
+        if let Some(to) = pings.next().await?.reply {
+            client.publish(to, Bytes::new()).await.ok()?;
+        }
+    }
+}
+
+async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
+    let (inbox, statistics) = (client.new_inbox(), client.statistics());
+    let mut responses = client.subscribe(inbox.clone()).await.ok()?;
+    let mut ticks = tokio::time::interval(PING_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut evidence = Evidence::default();
+    while !exited.is_closed() {
+        tokio::select! {
+            biased;
+            response = responses.next() => {
+                let is_absent = response?.status == Some(StatusCode::NO_RESPONDERS);
+                // Relaxed: the counter guards no other data.
+                let connection = statistics.connects.load(Ordering::Relaxed);
+                let has_exited = evidence.add(is_absent, connection, lease, Instant::now());
+                exited.send_if_modified(|known| std::mem::replace(known, has_exited) != has_exited);
+            }
+            // While disconnected, the client would queue the pings.
+            _ = ticks.tick() => if client.connection_state() == State::Connected {
+                client.publish_with_reply(subject.clone(), inbox.clone(), Bytes::new()).await.ok()?;
+            },
+        }
+    }
+    Some(())
+}
+
+/// What the responses to pings have shown.
+#[derive(Debug, Default)]
+struct Evidence {
+    /// The number of this node's connection on which the other node last responded.
+    seen_on: Option<u64>,
+    absent_since: Option<Instant>,
+}
+
+impl Evidence {
+    /// Adds a response that arrived on this connection. Returns whether the node counts as exited.
+    fn add(&mut self, is_absent: bool, connection: u64, lease: Duration, now: Instant) -> bool {
+        if !is_absent {
+            *self = Self { seen_on: Some(connection), absent_since: None };
+            return false;
+        }
+        let absence = now - *self.absent_since.get_or_insert(now);
+        // Earlier versions never respond to pings, and the node may return with such a version. After an
+        // outage of NATS, nodes reconnect at different times.
+        self.seen_on == Some(connection) && (MIN_ABSENCE..lease).contains(&absence)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the verdict after each response. A response is whether the node is absent, and the connection.
+    fn verdicts<const N: usize>(responses: [(bool, u64); N]) -> [bool; N] {
+        let (mut evidence, mut now) = (Evidence::default(), Instant::now());
+        responses.map(|(is_absent, connection)| {
+            now += PING_INTERVAL;
+            evidence.add(is_absent, connection, PING_INTERVAL * 3, now)
+        })
+    }
+
+    #[test]
+    fn a_node_counts_as_exited_from_its_second_absence_until_the_lease_has_passed() {
+        let responses = [(false, 1), (true, 1), (true, 1), (true, 1), (true, 1)];
+        assert_eq!(verdicts(responses), [false, false, true, true, false]);
+    }
+
+    #[test]
+    fn reconnects_and_earlier_versions_are_not_mistaken_for_an_exit() {
+        assert_eq!(verdicts([(false, 1), (true, 1), (false, 1), (true, 1)]), [false; 4]);
+        assert_eq!(verdicts([(false, 1), (true, 2), (true, 2)]), [false; 3]);
+        assert_eq!(verdicts([(true, 1); 3]), [false; 3]);
+    }
+}
