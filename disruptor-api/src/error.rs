@@ -76,6 +76,8 @@ pub enum Code {
     Unavailable,
     /// The ring is full, because publishers are faster than the disk.
     RingFull,
+    /// The server's memory budget has no room for the request.
+    MemoryFull,
     /// Another server leads the pipeline, or it has no leader.
     NotLeader,
     /// The request has timed out. It may still take effect.

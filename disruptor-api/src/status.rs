@@ -49,6 +49,25 @@ pub struct Overview {
     pub alerts: Vec<Alert>,
     /// The served pipelines, including any that can't be opened, and the pipelines of the embedding program.
     pub pipelines: Vec<PipelineStatus>,
+    /// The server's memory budget.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<MemoryStatus>,
+}
+
+/// How much of a server's memory budget is in use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MemoryStatus {
+    /// The size of the budget in bytes.
+    pub limit: u64,
+    /// The reserved bytes for each purpose, such as `requests` or `readers`.
+    pub used: std::collections::BTreeMap<String, u64>,
+    /// The number of requests, readers, inputs and stages that are waiting for memory.
+    pub waiting: u64,
+    /// The resident memory of the whole process in bytes, if the operating system reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resident: Option<u64>,
 }
 
 /// What runs a pipeline.

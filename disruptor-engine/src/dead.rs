@@ -101,6 +101,7 @@ impl DeadLetters {
         let segment_bytes = (max_bytes as u64).min(1 << 30).next_multiple_of(1 << 20) + (1 << 20);
         // There are few dead letters, and they are rarely read.
         let options = Options::new().ring(64).window(1 << 20).max_event(max_bytes);
+        let options = options.memory(core.options.memory.clone());
         let options = options.segment_size(segment_bytes.clamp(16 << 20, 1 << 30));
         let stream = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)))?;
         *open = Some(stream.clone());

@@ -122,6 +122,9 @@ pub enum PublishError {
     /// The ring is full, because the disk is slower than the publishers.
     #[error("the stream's ring is full: publish later, or use `publish`, which waits")]
     Full,
+    /// The [memory budget](crate::memory) has no room for more ids or idempotency keys.
+    #[error("the memory budget has no room for more ids: raise the budget, or use shorter ids")]
+    TooManyIds,
     /// The message can't be encoded.
     #[error("the message can't be encoded: {reason}")]
     Encode {

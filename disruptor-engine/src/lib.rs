@@ -11,6 +11,7 @@
 //! | continue after a restart | [`Stream::named`], [`Consumer::save_snapshot`] |
 //! | learn what a consumer did with an event | [`Receipt::outcome`], [`Outcome`] |
 //! | read from another process | [`Reader`] |
+//! | limit the memory of several streams | [`memory`] |
 //! | copy a stream to other machines | [`replica`] |
 //! | run handlers that are created anew when they fail | [`Engine`], [`Agent`] |
 //!
@@ -31,6 +32,7 @@ pub mod files;
 pub mod health;
 mod idempotency;
 mod lock;
+pub mod memory;
 mod options;
 mod reader;
 mod registry;

@@ -6,6 +6,7 @@ use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
 use crate::WaitStrategy;
+use crate::memory::Account;
 
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
 #[derive(Clone, Debug)]
@@ -14,6 +15,7 @@ pub struct Options {
     pub(crate) ring: usize,
     pub(crate) max_event: usize,
     pub(crate) window: usize,
+    pub(crate) memory: Account,
     pub(crate) id_window: Sequence,
     pub(crate) segment_size: u64,
     pub(crate) first_sequence: Sequence,
@@ -32,6 +34,7 @@ impl Default for Options {
             ring: 1 << 13,
             max_event: 1 << 20,
             window: 16 << 20,
+            memory: Account::default(),
             id_window: 100_000,
             segment_size: 256 << 20,
             first_sequence: 0,
@@ -72,6 +75,12 @@ impl Options {
     /// Consumers that are further behind read the files.
     pub fn window(self, bytes: usize) -> Self {
         Self { window: bytes, ..self }
+    }
+
+    /// Counts the stream's ring, window and ids against a [memory budget](crate::memory). While the budget is
+    /// exhausted, the window shrinks, and publishers wait as if the ring were full.
+    pub fn memory(self, account: Account) -> Self {
+        Self { memory: account, ..self }
     }
 
     /// Sets the number of recent events whose [ids](crate::Message::id) the stream remembers. The default is

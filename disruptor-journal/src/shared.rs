@@ -7,6 +7,7 @@ use disruptor_runtime::Sequence;
 
 use crate::error::Error;
 use crate::format::progress::ProgressFile;
+use crate::recover::Index;
 
 /// How far the journal is written and durable, and the helper's error, if any.
 #[derive(Debug, Default)]
@@ -21,6 +22,8 @@ pub(crate) struct Shared {
     pins: Mutex<Vec<u64>>,
     /// Retention keeps everything from this sequence on.
     kept_from: AtomicI64,
+    /// The id of the newest segment in which a follower has searched for an event, and the frames it passed.
+    scanned: Mutex<(u64, Index)>,
     /// Publishes the durable position to other processes.
     progress: Option<Mutex<ProgressFile>>,
 }
@@ -90,6 +93,23 @@ impl Shared {
     pub(crate) fn failure(&self) -> Option<Error> {
         // Acquire: pairs with the Release in `fail`.
         if self.failed.load(Ordering::Acquire) { lock(&self.failure).take() } else { None }
+    }
+
+    /// Returns the offset of a scanned frame at or before the one with this sequence.
+    pub(crate) fn find_scanned(&self, segment: u64, sequence: Sequence) -> Option<u64> {
+        let scanned = lock(&self.scanned);
+        scanned.1.at_or_before(sequence).filter(|_| scanned.0 == segment)
+    }
+
+    /// Records the first sequence and the offset of a frame that a follower has scanned.
+    pub(crate) fn add_scanned(&self, segment: u64, first: Sequence, at: u64) {
+        let mut scanned = lock(&self.scanned);
+        if scanned.0 < segment {
+            *scanned = (segment, Index::default());
+        }
+        if scanned.0 == segment {
+            scanned.1.add(first, at);
+        }
     }
 
     /// Makes retention keep this segment and all later ones.

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
+use disruptor_engine::memory::Budget;
 use tokio::sync::watch;
 
 use crate::clients::{Client, Clients};
@@ -20,6 +21,7 @@ pub(crate) struct App {
     /// The cluster to which the server belongs.
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) observer: Arc<Observer>,
+    pub(crate) memory: Budget,
     /// For requests that are forwarded to other servers.
     pub(crate) connections: Connections,
     settings: RwLock<Arc<Settings>>,
@@ -39,6 +41,8 @@ pub(crate) struct Counters {
     /// Responses by the first digit of their status.
     pub(crate) answers: [AtomicU64; 6],
     pub(crate) refused_connections: AtomicU64,
+    /// Requests and connections that were refused because the memory budget was exhausted.
+    pub(crate) refused_for_memory: AtomicU64,
 }
 
 impl App {
@@ -51,6 +55,7 @@ impl App {
         logs: bool,
     ) -> Self {
         Self {
+            memory: pipelines.kinds().memory().clone(),
             pipelines,
             cluster,
             observer,

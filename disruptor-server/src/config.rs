@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
-use crate::settings::ServerTable;
+use crate::settings::{ServerOptions, ServerTable};
 use crate::{ClusterOptions, Error, Settings};
 
 /// The configuration of `disruptor serve --config FILE`.
@@ -34,6 +34,7 @@ struct ConfigFile {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Config {
     pub(crate) server: Settings,
+    pub(crate) options: ServerOptions,
     pub(crate) cluster_options: ClusterOptions,
     pub(crate) pipelines: Vec<Definition>,
 }
@@ -71,6 +72,10 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     if server["bind"].is_null() {
         server["bind"] = crate::settings::ADDRESS.into();
     }
+    for (key, value) in json!(config.options).as_object().into_iter().flatten() {
+        server[key] = value.clone();
+    }
+    server["memory"] = json!(crate::memory::limit(config.options.memory));
     if let Some(cluster) = &config.server.cluster {
         server["cluster"] = cluster.to_shown();
         for (key, value) in json!(config.cluster_options).as_object().into_iter().flatten() {
@@ -174,12 +179,13 @@ impl Config {
 
     fn read(document: &Document, kinds: &mut StageKinds) -> Result<Self, Error> {
         let file: ConfigFile = document.get()?;
-        let (server, cluster_options) = file.server.split();
-        let mut config = Self { server, cluster_options, pipelines: Vec::new() };
+        let (server, options, cluster_options) = file.server.split();
+        let mut config = Self { server, options, cluster_options, pipelines: Vec::new() };
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
+        add(crate::memory::check(config.options.memory).into_iter().collect(), "/server/memory");
         add(kinds.permit(&file.allow).err().unwrap_or_default(), "/allow");
         for (index, definition) in file.pipelines.into_iter().enumerate() {
             let definition = definition.with_defaults(&file.defaults);

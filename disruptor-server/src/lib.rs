@@ -11,7 +11,8 @@
 //! }
 //! ```
 
-#![forbid(unsafe_code)]
+// Only `memory::allocator` is exempt.
+#![deny(unsafe_code)]
 
 mod app;
 mod auth;
@@ -26,6 +27,7 @@ mod inputs;
 mod letters;
 mod lines;
 mod local;
+mod memory;
 mod observe;
 mod outgoing;
 mod peers;

@@ -7,6 +7,7 @@ use std::{fmt, thread};
 
 use disruptor_api::Definition;
 use disruptor_cluster::{outside_runtime, unblock};
+use disruptor_engine::memory::Budget;
 use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
@@ -24,7 +25,7 @@ use crate::pipelines::{Created, Pipelines, Refusal};
 use crate::settings::ADDRESS;
 use crate::traces::Traces;
 use crate::util::log;
-use crate::{Error, http, tls};
+use crate::{Error, http, memory, tls};
 
 /// The cap on the default number of request threads. The default is half the CPUs, because journals and
 /// stages also have threads, and responses are delayed if all threads compete for the CPUs.
@@ -102,7 +103,9 @@ impl Server {
     fn start(mut builder: Builder) -> Result<Self, Error> {
         // Another server may have been started with a clone of these settings.
         builder.kinds = builder.kinds.apart();
+        builder.kinds.set_memory(Budget::new(usize::MAX));
         let (config, kinds) = read_config(&builder)?;
+        memory::set_limit(kinds.memory(), config.options.memory);
         let address = builder.address.clone().or_else(|| config.server.bind.clone());
         let address = address.unwrap_or_else(|| ADDRESS.to_owned());
         let threads = config.server.threads.unwrap_or_else(|| {
@@ -145,6 +148,7 @@ impl Server {
         ));
         create_pipelines(&app, config)?;
         let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+        runtime.spawn(memory::return_unused(app.memory.clone()));
         let router = http::routes(Arc::clone(&app));
         let connections = runtime.spawn(http::serve(listener, Arc::clone(&app), router));
         let running = Running { watch, runtime, app, connections, builder, traces };
@@ -183,6 +187,7 @@ impl Server {
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         let settings = config.server.clone();
+        memory::set_limit(&app.memory, config.options.memory);
         app.pipelines.set_kinds(kinds);
         create_pipelines(app, config)?;
         app.reload(settings, acceptor);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use disruptor_api::{ByteSize, TimeSpan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::auth::Token;
 use cluster::ClusterTable;
@@ -19,6 +20,7 @@ pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
 /// The settings of the server. A reload applies all of them except the address and the number of threads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
+#[schemars(transform = add_options)]
 pub struct Settings {
     /// The address and port to listen on. The default is `127.0.0.1:8080`.
     pub bind: Option<String>,
@@ -38,7 +40,25 @@ pub struct Settings {
     pub cluster: Option<ClusterSettings>,
 }
 
-/// The [`Settings`] as they appear in a file, where the table `cluster` also contains the [`ClusterOptions`].
+/// Further keys of the `server` table. [`Settings`] can't gain fields without breaking released programs.
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+pub(crate) struct ServerOptions {
+    /// The memory budget for requests, readers, rings, stages and caches. The default is half of the memory
+    /// that the process's limits, its container and the machine allow.
+    pub(crate) memory: Option<ByteSize>,
+}
+
+/// Adds the keys of [`ServerOptions`] to the schema of the `server` table.
+fn add_options(schema: &mut schemars::Schema) {
+    let options = schemars::schema_for!(ServerOptions).to_value();
+    if let (Some(Value::Object(keys)), Value::Object(more)) =
+        (schema.get_mut("properties"), &options["properties"])
+    {
+        keys.extend(more.clone());
+    }
+}
+
+/// The `server` table of a file. It has the [`Settings`], the [`ServerOptions`] and the [`ClusterOptions`].
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ServerTable {
@@ -49,13 +69,15 @@ pub(crate) struct ServerTable {
     origins: Vec<String>,
     limits: Limits,
     cluster: Option<ClusterTable>,
+    memory: Option<ByteSize>,
 }
 
 impl ServerTable {
-    pub(crate) fn split(self) -> (Settings, ClusterOptions) {
-        let Self { bind, threads, tokens, tls, origins, limits, cluster } = self;
-        let (cluster, options) = cluster.map(ClusterTable::split).unzip();
-        (Settings { bind, threads, tokens, tls, origins, limits, cluster }, options.unwrap_or_default())
+    pub(crate) fn split(self) -> (Settings, ServerOptions, ClusterOptions) {
+        let Self { bind, threads, tokens, tls, origins, limits, cluster, memory } = self;
+        let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
+        let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
+        (settings, ServerOptions { memory }, cluster_options.unwrap_or_default())
     }
 }
 

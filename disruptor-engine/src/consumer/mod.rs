@@ -1,5 +1,6 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
 
+mod memory;
 mod stopper;
 mod supervised;
 

@@ -11,10 +11,18 @@ use disruptor_runtime::Sequence;
 use crate::envelope::{Event, Message};
 use crate::error::PublishError;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
+use crate::memory::{Account, Reservation, Use};
 
 /// While a key is still in use, its events are remembered even after they leave the window. This stops once
 /// all keys together hold this many windows' worth of events.
 const MAX_WINDOWS_KEPT: usize = 10;
+
+/// The memory that a key needs besides its text and its events: its places in the map and in the queue, and
+/// the headers of two allocations.
+const KEY_OVERHEAD_BYTES: usize = 192;
+
+/// The reservation changes in steps of this size, so that most events don't change it.
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
 /// The keys whose last event is among the last `window` events. A plain id is a key with one event.
 #[derive(Debug)]
@@ -28,6 +36,9 @@ pub(crate) struct Ids {
     window: Sequence,
     /// The sequence and the time of the last stored event with a plain id.
     last_plain: Option<(Sequence, SystemTime)>,
+    /// The total length of all keys in `order`.
+    key_bytes: usize,
+    reservation: Reservation,
 }
 
 #[derive(Debug)]
@@ -94,7 +105,39 @@ impl Entry {
 
 impl Ids {
     pub(crate) fn new(window: Sequence) -> Self {
-        Self { keys: HashMap::new(), order: VecDeque::new(), events: 0, window, last_plain: None }
+        Self {
+            keys: HashMap::new(),
+            order: VecDeque::new(),
+            events: 0,
+            window,
+            last_plain: None,
+            key_bytes: 0,
+            reservation: Account::default().empty(Use::Ids),
+        }
+    }
+
+    /// Counts the memory of the ids against an account.
+    pub(crate) fn charged_to(self, account: &Account) -> Self {
+        Self { reservation: account.empty(Use::Ids), ..self }
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.key_bytes + self.order.len() * KEY_OVERHEAD_BYTES + self.events * size_of::<Known>()
+    }
+
+    /// Reserves the memory for more ids. Forgetting ids early would let duplicates through, so new ids are
+    /// refused instead. `next` returns the sequence of the next event.
+    pub(crate) fn make_room(&mut self, next: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
+        let before = self.held_bytes();
+        // Every stream may have a few ids, whatever other streams hold.
+        if before < self.reservation.bytes().max(RESERVATION_STEP_BYTES)
+            || self.reservation.try_resize(before + RESERVATION_STEP_BYTES)
+        {
+            return Ok(());
+        }
+        self.evict(next());
+        // A full window doesn't grow, because each new id replaces an old one.
+        if self.held_bytes() < before { Ok(()) } else { Err(PublishError::TooManyIds) }
     }
 
     pub(crate) fn window(&self) -> Sequence {
@@ -238,12 +281,24 @@ impl Ids {
 
     /// Records a new event for a key, and evicts the keys that are too old.
     fn renew(&mut self, key: Arc<str>, sequence: Sequence) {
+        self.key_bytes += key.len();
         self.order.push_back((sequence, key));
+        self.evict(sequence);
+    }
+
+    /// Evicts the keys that are too old once the stream has an event with this sequence.
+    fn evict(&mut self, sequence: Sequence) {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
+            self.key_bytes -= key.len();
             if self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest) {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
+        }
+        // A large batch, a restart or a standby adds ids without asking `make_room` for each step.
+        let (held, reserved) = (self.held_bytes(), self.reservation.bytes());
+        if held.abs_diff(reserved) > RESERVATION_STEP_BYTES {
+            self.reservation.resize(held);
         }
     }
 
@@ -256,6 +311,7 @@ impl Ids {
         self.events = self.keys.values().map(|entry| entry.events.len()).sum();
         self.order = self.keys.iter().map(|(key, entry)| (entry.last().sequence, Arc::clone(key))).collect();
         self.order.make_contiguous().sort_unstable();
+        self.key_bytes = self.keys.keys().map(|key| key.len()).sum();
     }
 }
 
@@ -284,6 +340,21 @@ mod tests {
         assert_eq!(["b", "c", "d"].map(|id| ids.find(id)), [Some(5), None, None]);
         ids.add("c", 9, 0);
         assert_eq!(ids.find("c"), Some(9));
+    }
+
+    #[test]
+    fn new_ids_are_refused_at_the_budget_and_known_ids_are_kept() {
+        let budget = crate::memory::Budget::new(1 << 20);
+        let mut ids = Ids::new(100_000).charged_to(&budget.account("a"));
+        let mut next = 0;
+        while ids.make_room(|| next).is_ok() {
+            ids.add(&format!("{next:1000}"), next, 0);
+            next += 1;
+        }
+        assert!((300..500).contains(&next) && budget.usage().total_bytes() <= 512 << 10, "{next}");
+        assert_eq!(ids.find(&format!("{:1000}", 0)), Some(0));
+        assert_eq!(ids.make_room(|| 200_000), Ok(()), "events without ids have moved the window");
+        assert_eq!(budget.usage().total_bytes(), 0);
     }
 
     #[test]

@@ -269,6 +269,12 @@ impl Stream {
         self.core.options.ring
     }
 
+    /// Returns the stream's [memory account](Options::memory).
+    #[must_use]
+    pub fn memory(&self) -> &crate::memory::Account {
+        &self.core.options.memory
+    }
+
     /// Returns all named consumers with their positions and lags.
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerInfo> {

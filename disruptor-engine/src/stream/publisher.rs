@@ -10,13 +10,21 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_runtime::dynamic::{DynamicProducer, Many};
 use disruptor_runtime::{BatchError, Sequence, TryBatchError, TryPublishError};
 
+use super::slot::{Chunk, are_inline};
 use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
 use crate::lock::lock;
+use crate::memory::{Account, Reservation, Use};
 use crate::registry::Outcome;
 use crate::room::{unless_full, wait_for_room};
 use crate::stream::{Slot, State, StreamCore};
 use crate::{CommitError, Message, PublishError};
+
+/// The largest buffer that a publisher with a memory budget keeps between calls.
+const MAX_KEPT_BYTES: usize = 1 << 20;
+
+/// How often a publisher that waits for memory checks whether the ring has stopped.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes events to a stream, in the order of its calls. Each thread needs its own; clone
 /// one to get another.
@@ -35,6 +43,8 @@ pub(crate) struct OwnRing {
     pub(crate) epoch: usize,
     base: Sequence,
     producer: DynamicProducer<Slot, Many>,
+    /// Each ring has its own account, because a failed ring holds its events until its last publisher leaves.
+    memory: Account,
 }
 
 impl Clone for Publisher {
@@ -52,6 +62,20 @@ impl fmt::Debug for Publisher {
 impl Publisher {
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
         Self { core, ring: None, stored: Vec::new(), ends: Vec::new(), digests: Vec::new() }
+    }
+
+    /// Returns the stream's [memory account](crate::Options::memory).
+    #[must_use]
+    pub fn memory(&self) -> &Account {
+        &self.core.options.memory
+    }
+
+    /// Frees the buffer of a large call that has failed. A successful call hands its buffer to the ring.
+    fn shrink<T>(&mut self, result: T) -> T {
+        if self.stored.capacity() > MAX_KEPT_BYTES && self.memory().is_limited() {
+            self.stored = Vec::new();
+        }
+        result
     }
 
     /// Publishes an event, and returns its receipt. The event is committed once [`Receipt::wait`] returns. If
@@ -123,6 +147,15 @@ impl Publisher {
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
+        let result = self.send_once(key, messages);
+        self.shrink(result)
+    }
+
+    fn send_once<'a>(
+        &mut self,
+        key: IdempotencyKey<'_>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+    ) -> Result<Receipt, PublishError> {
         let Self { core, ring, stored, ends, digests } = self;
         stored.clear();
         ends.clear();
@@ -132,6 +165,9 @@ impl Publisher {
         // Held until the events are in the ring, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
         let (known, last_known) = ids.compare(key, digests)?;
+        if known < digests.len() {
+            ids.make_room(|| core.next_sequence())?;
+        }
         let mut buffer = String::new();
         for (index, message) in messages.enumerate().skip(known) {
             let event = key.of_event(index, digests.len());
@@ -178,6 +214,15 @@ impl Publisher {
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
     ) -> Result<Receipt, PublishError> {
+        let result = self.send_all(messages, waits);
+        self.shrink(result)
+    }
+
+    fn send_all<'a>(
+        &mut self,
+        messages: impl IntoIterator<Item = Message<'a>>,
+        waits: bool,
+    ) -> Result<Receipt, PublishError> {
         let Self { core, ring, stored, ends, .. } = self;
         stored.clear();
         ends.clear();
@@ -199,6 +244,9 @@ impl Publisher {
                 message = message.without_mark();
             }
             ends.push(append(&message, now, max_bytes, stored)?);
+        }
+        if let Some(ids) = ids.as_mut().filter(|_| !new_ids.is_empty()) {
+            ids.make_room(|| core.next_sequence())?;
         }
         let (epoch, first) = send(core, ring, stored, ends, waits)?;
         if let (Some(mut ids), Some(first)) = (ids, first) {
@@ -237,7 +285,7 @@ fn append(
 fn send(
     core: &StreamCore,
     ring: &mut Option<OwnRing>,
-    stored: &[u8],
+    stored: &mut Vec<u8>,
     ends: &[usize],
     waits: bool,
 ) -> Result<(usize, Option<Sequence>), PublishError> {
@@ -246,7 +294,16 @@ fn send(
             Some(own) => own,
             None => ring.insert(OwnRing::join(core)?),
         };
-        match own.publish(stored, ends, waits) {
+        let is_handed_over = stored.capacity() > MAX_KEPT_BYTES
+            && ends.len() <= own.producer.ring_size()
+            && own.needs_chunks(ends);
+        let published = if is_handed_over {
+            stored.shrink_to_fit();
+            own.publish_chunk(0, ends, waits, || std::mem::take(stored)).map(Some)
+        } else {
+            own.publish(stored, ends, waits)
+        };
+        match published {
             Ok(first) => return Ok((own.epoch, first)),
             Err(TryPublishError::Full) => return Err(PublishError::Full),
             // The journal has failed, but may have been reopened by now.
@@ -272,7 +329,8 @@ impl OwnRing {
                 Err(PublishError::Unavailable { reason: "the journal has just failed".to_owned() })
             }
             State::Open(ring) => {
-                Ok(Self { epoch: ring.epoch, base: ring.base, producer: ring.producer.clone() })
+                let memory = core.options.memory.part(ring.epoch);
+                Ok(Self { epoch: ring.epoch, base: ring.base, producer: ring.producer.clone(), memory })
             }
             State::Unavailable(reason) => Err(PublishError::Unavailable { reason: reason.clone() }),
             State::Closed => Err(PublishError::Closed),
@@ -287,6 +345,9 @@ impl OwnRing {
         ends: &[usize],
         waits: bool,
     ) -> Result<Option<Sequence>, TryPublishError> {
+        if self.needs_chunks(ends) {
+            return self.publish_chunks(stored, ends, waits);
+        }
         if let [end] = ends {
             let event = &stored[..*end];
             let sequence = if waits {
@@ -317,6 +378,71 @@ impl OwnRing {
             first.get_or_insert(self.base + published.start);
         }
         Ok(first)
+    }
+
+    /// Whether these events must be stored in chunks, which count against the memory budget.
+    #[inline]
+    fn needs_chunks(&self, ends: &[usize]) -> bool {
+        self.memory.is_limited() && !are_inline(ends)
+    }
+
+    /// Like [`publish`](Self::publish), but copies the events into one chunk for each lap of the ring.
+    fn publish_chunks(
+        &mut self,
+        stored: &[u8],
+        ends: &[usize],
+        waits: bool,
+    ) -> Result<Option<Sequence>, TryPublishError> {
+        let (mut first, mut begin) = (None, 0);
+        for part in ends.chunks(if waits { self.producer.ring_size() } else { ends.len() }) {
+            let end = part[part.len() - 1];
+            let sequence = self.publish_chunk(begin, part, waits, || stored[begin..end].to_vec())?;
+            (first, begin) = (first.or(Some(sequence)), end);
+        }
+        Ok(first)
+    }
+
+    /// Publishes the events from the offset `begin` on as one chunk, and returns the first sequence. `bytes`
+    /// returns the events, and is called only once the slots are claimed.
+    fn publish_chunk(
+        &mut self,
+        begin: usize,
+        ends: &[usize],
+        waits: bool,
+        bytes: impl FnOnce() -> Vec<u8>,
+    ) -> Result<Sequence, TryPublishError> {
+        let _reservation = self.reserve(ends[ends.len() - 1] - begin, waits)?;
+        let chunk = || Chunk { bytes: bytes(), _reservation };
+        let published = if waits {
+            self.producer.publish_batch(ends.len(), |slots| chunk().fill(slots, begin, ends)).map_err(
+                |error| {
+                    let BatchError::Closed(closed) = error else { return TryPublishError::Full };
+                    closed.into()
+                },
+            )
+        } else {
+            let published =
+                self.producer.try_publish_batch(ends.len(), |slots| chunk().fill(slots, begin, ends));
+            published.map_err(|error| {
+                let TryBatchError::Closed(closed) = error else { return TryPublishError::Full };
+                closed.into()
+            })
+        };
+        Ok(self.base + published?.start)
+    }
+
+    fn reserve(&mut self, bytes: usize, waits: bool) -> Result<Reservation, TryPublishError> {
+        let mut reservation = self.memory.empty(Use::Rings);
+        let timeout = if waits { MEMORY_POLL_INTERVAL } else { Duration::ZERO };
+        while !reservation.resize_within(bytes, timeout) {
+            if !self.producer.monitor().is_open() {
+                // A stopped ring never frees its events. The caller's claim fails, and reports why.
+                reservation.resize(bytes);
+            } else if !waits {
+                return Err(TryPublishError::Full);
+            }
+        }
+        Ok(reservation)
     }
 }
 

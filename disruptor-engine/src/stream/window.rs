@@ -5,6 +5,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use disruptor_runtime::Sequence;
 
+use crate::memory::{Account, Reservation, Use};
+
+/// The window's reservation is a multiple of this size, so that most commits don't change it.
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
+
+/// The newest batch stays in the window up to this size, even if the memory budget is exhausted. Otherwise
+/// every live consumer would read each new event from the files.
+const MIN_KEPT_BYTES: usize = 2 << 20;
+
 /// Stored events with consecutive sequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
@@ -48,6 +57,11 @@ impl Batch {
         self.bytes.len()
     }
 
+    /// Returns the size of the batch's allocations.
+    pub(crate) fn held_bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes.capacity() + self.ends.capacity() * size_of::<usize>()
+    }
+
     /// Returns the bytes of all events, one after another.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
@@ -76,34 +90,86 @@ impl Batch {
 pub(crate) struct Window {
     batches: RwLock<Batches>,
     most: usize,
+    /// The size beyond which a batch isn't copied.
+    max_batch_bytes: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Batches {
     /// Batches without gaps between them, the oldest first.
     list: VecDeque<Arc<Batch>>,
+    /// The size of all events.
     bytes: usize,
+    /// The size of all allocations.
+    held_bytes: usize,
+    reservation: Reservation,
+}
+
+impl Batches {
+    fn evict_oldest(&mut self) {
+        if let Some(oldest) = self.list.pop_front() {
+            self.bytes -= oldest.size();
+            self.held_bytes -= oldest.held_bytes();
+        }
+    }
+
+    fn clear(&mut self) {
+        (self.list, self.bytes, self.held_bytes) = (VecDeque::new(), 0, 0);
+    }
+
+    /// Evicts batches until the memory budget has room for the rest.
+    fn reserve(&mut self) {
+        loop {
+            let bytes = self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES);
+            if self.list.len() <= 1 && self.bytes <= MIN_KEPT_BYTES {
+                return self.reservation.resize(bytes);
+            }
+            if self.reservation.try_resize(bytes) {
+                return;
+            }
+            // Keeping the old size would let a window stay large while the budget is needed elsewhere.
+            self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
+            self.evict_oldest();
+        }
+    }
 }
 
 impl Window {
-    pub(crate) fn new(most: usize) -> Self {
-        Self { batches: RwLock::default(), most }
+    pub(crate) fn new(most: usize, account: &Account) -> Self {
+        let reservation = account.empty(Use::Windows);
+        let batches = Batches { list: VecDeque::new(), bytes: 0, held_bytes: 0, reservation };
+        let max_batch_bytes = (account.share(Use::Windows) / 4).max(MIN_KEPT_BYTES);
+        Self { batches: RwLock::new(batches), most, max_batch_bytes }
     }
 
-    /// Adds a batch, and evicts the oldest batches if the window exceeds its size. A consumer that already
-    /// holds an evicted batch can still read it.
+    /// Adds an event to a batch that will be pushed. If the batch becomes too large for the memory budget,
+    /// this frees the batch and returns false. Consumers then read the events from the files.
+    #[inline]
+    pub(crate) fn copy(&self, event: &[u8], batch: &mut Batch) -> bool {
+        let fits = batch.size() + event.len() <= self.max_batch_bytes;
+        if fits {
+            batch.push(event);
+        } else {
+            *batch = Batch::default();
+        }
+        fits
+    }
+
+    /// Adds a batch, and evicts the oldest batches if the window exceeds its size or the memory budget. A
+    /// consumer that already holds an evicted batch can still read it.
     pub(crate) fn push(&self, batch: Batch) {
         let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
         if batches.list.back().is_some_and(|last| last.end() != batch.first) {
             // There is a gap, because batches aren't copied while no consumer is live.
-            *batches = Batches::default();
+            batches.clear();
         }
         batches.bytes += batch.size();
+        batches.held_bytes += batch.held_bytes();
         batches.list.push_back(Arc::new(batch));
         while batches.bytes > self.most && batches.list.len() > 1 {
-            let oldest = batches.list.pop_front().expect("there are two");
-            batches.bytes -= oldest.size();
+            batches.evict_oldest();
         }
+        batches.reserve();
     }
 
     /// Returns the batch with this event, if it is in memory.
@@ -114,7 +180,9 @@ impl Window {
     }
 
     pub(crate) fn clear(&self) {
-        *self.batches.write().unwrap_or_else(PoisonError::into_inner) = Batches::default();
+        let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
+        batches.clear();
+        batches.reservation.resize(0);
     }
 }
 
@@ -131,7 +199,7 @@ mod tests {
 
     #[test]
     fn window_finds_each_event_and_drops_the_oldest_batches() {
-        let window = Window::new(8);
+        let window = Window::new(8, &Account::default());
         window.push(batch(5, &["a", "", "bcd"]));
         window.push(batch(8, &["efgh"]));
         let event =
@@ -144,8 +212,20 @@ mod tests {
     }
 
     #[test]
+    fn window_stays_within_its_share_of_the_budget() {
+        let budget = crate::memory::Budget::new(8 << 20);
+        let window = Window::new(usize::MAX, &budget.account("a"));
+        let event = "x".repeat(100_000);
+        (0..50).for_each(|sequence| window.push(batch(sequence, &[&event])));
+        assert!(window.find(30).is_none() && window.find(45).is_some());
+        assert!((500_000..=1 << 20).contains(&budget.usage().total_bytes()));
+        window.clear();
+        assert_eq!(budget.usage().total_bytes(), 0);
+    }
+
+    #[test]
     fn window_never_has_a_gap() {
-        let window = Window::new(100);
+        let window = Window::new(100, &Account::default());
         window.push(batch(0, &["a"]));
         window.push(batch(7, &["b"]));
         assert!(window.find(0).is_none() && window.find(3).is_none() && window.find(7).is_some());

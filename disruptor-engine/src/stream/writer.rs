@@ -12,11 +12,13 @@ use disruptor_journal::{Journal, Retention};
 use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage};
 use disruptor_runtime::{Failure, Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 
+use super::slot::Unpacker;
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
 use super::{Notes, Timers, timer};
 use crate::backoff::Backoff;
 use crate::envelope::Event;
+use crate::memory::{Reservation, Use};
 use crate::registry::Consumers;
 use crate::{Error, Options};
 
@@ -88,7 +90,7 @@ pub(super) fn start(
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let journal = open_journal(&options, &directory)?;
     let next = journal.next_sequence();
-    let mut ids = Ids::new(options.id_window);
+    let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
     let timers = Timers::open(&directory)?;
     restore(&journal, &mut ids, &timers)?;
     let consumers = Consumers::open(&directory, options.order.as_deref())?;
@@ -96,7 +98,7 @@ pub(super) fn start(
     let committed = confirmer.as_ref().map_or(next, |it| it.position().unwrap_or(0).min(next));
     let core = Arc::new(StreamCore {
         signal: Signal::new(committed),
-        window: Window::new(options.window),
+        window: Window::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
         ids: Mutex::new(ids),
         consumers,
@@ -173,6 +175,8 @@ impl StreamCore {
             next: base,
             batch: Batch::default(),
             copies: false,
+            unpacker: Unpacker::default(),
+            _memory: self.options.memory.charge(Use::Pipelines, self.options.running_bytes()),
         };
         let mut builder = Builder::multi(self.options.ring, Slot::new);
         builder.name("stream");
@@ -286,6 +290,8 @@ struct Write {
     /// A copy of the current batch, if any consumer is live.
     batch: Batch,
     copies: bool,
+    unpacker: Unpacker,
+    _memory: Reservation,
 }
 
 impl Handler<Slot> for Write {
@@ -295,7 +301,7 @@ impl Handler<Slot> for Write {
     }
 
     fn on_event(&mut self, slot: &Slot, _: Sequence, end_of_batch: bool) -> HandlerResult {
-        let event = slot.get();
+        let event = self.unpacker.get(slot);
         let journal =
             self.journal.get_or_insert_with(|| lock(&self.parked).journal.take().expect("it was parked"));
         let written = journal.append_with(end_of_batch, |into| {
@@ -304,7 +310,7 @@ impl Handler<Slot> for Write {
         });
         written.map_err(Fatal::from)?;
         if self.copies {
-            self.batch.push(event);
+            self.copies = self.core.window.copy(event, &mut self.batch);
         }
         if self.core.is_standby() {
             self.core.timers.copy(self.next, event);
@@ -322,6 +328,7 @@ impl Handler<Slot> for Write {
 impl Write {
     /// Announces that the batch is on the disk.
     fn commit(&mut self) {
+        self.unpacker.end_batch();
         if self.copies {
             self.core.window.push(std::mem::take(&mut self.batch));
         }

@@ -101,6 +101,17 @@ impl Follow {
         self.replay.next_sequence()
     }
 
+    /// The size of the read buffer in bytes.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.replay.held_bytes()
+    }
+
+    /// Frees the read buffer. The follower keeps its position, and reads from the file again when needed.
+    pub fn release_memory(&mut self) {
+        self.replay.release_memory();
+    }
+
     /// Returns the next event, or `None` if the follower has caught up. In that case, call again later or use
     /// [`wait`](Self::wait).
     ///

@@ -107,6 +107,16 @@ impl SegmentReader {
         self.piece = LIVE_READ_BYTES;
     }
 
+    /// The size of the buffer in bytes.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.buffer.capacity()
+    }
+
+    /// Frees the buffer, and switches to small reads.
+    pub(crate) fn release_memory(&mut self) {
+        (self.buffer, self.filled, self.piece) = (Vec::new(), 0, LIVE_READ_BYTES);
+    }
+
     /// True if the file is still the segment that was opened, and hasn't been recycled.
     pub(crate) fn is_same(&self) -> bool {
         let mut bytes = vec![0; segment::HEAD as usize];

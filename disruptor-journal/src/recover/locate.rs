@@ -59,6 +59,8 @@ pub(crate) fn first_sequence(directory: &Directory) -> Result<Sequence, Error> {
 /// Reads the beginning of a segment. `None` if it has no frame.
 fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
     let mut reader = SegmentReader::open(path, id)?;
+    // Only the first frame is needed, so switch to small reads.
+    reader.release_memory();
     let Stand::Frame(frame) = reader.look(HEAD)? else { return Ok(None) };
     Ok(Some(Surveyed {
         path: path.clone(),

@@ -124,6 +124,16 @@ impl Replay {
         Ok(())
     }
 
+    /// The size of the read buffer in bytes.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.open.as_ref().map_or(0, |open| open.reader.held_bytes())
+    }
+
+    /// Frees the read buffer. The next call reads the current frame again.
+    pub(crate) fn release_memory(&mut self) {
+        self.open.iter_mut().for_each(|open| open.reader.release_memory());
+    }
+
     /// The sequence of the next event.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
@@ -164,7 +174,15 @@ impl Replay {
         let (journal, path) = (segment.head.journal, segment.path.clone());
         let known = segment.index.at_or_before(from);
         let known = known.or_else(|| index_file::read(&path, journal, segment.head.id)?.at_or_before(from));
+        let id = segment.head.id;
+        // The newest segment has no index file, so the followers of a writer share what they have scanned.
+        let shared = self.pin.as_ref().filter(|_| known.is_none()).map(|(shared, _)| Arc::clone(shared));
+        let known = known.or_else(|| shared.as_ref()?.find_scanned(id, from));
         self.next_segment()?;
+        if self.pin.is_some() {
+            // A follower often needs only a few events. Its reads grow again if it needs more.
+            self.release_memory();
+        }
         if let (Some(at), Some(open)) = (known, &mut self.open) {
             // A wrong index only costs time.
             if let Stand::Frame(frame) = open.reader.look(at)?
@@ -177,6 +195,9 @@ impl Replay {
             self.next_frame()?;
             let open = self.open.as_mut().expect("a frame");
             let frame = open.frame.expect("a frame");
+            if let Some(shared) = &shared {
+                shared.add_scanned(open.reader.head().id, frame.first, open.at);
+            }
             if frame.first > from {
                 return Err(
                     open.damaged(format!("a frame with sequence {from}"), describe(&Stand::Frame(frame)))

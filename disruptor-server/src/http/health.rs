@@ -116,6 +116,8 @@ pub(super) async fn metrics(State(app): State<Shared>) -> Response {
     text_response(app.observer.metrics(HttpMetrics {
         uptime: app.started.elapsed(),
         refused_connections: counters.refused_connections.load(Ordering::Relaxed),
+        memory: crate::memory::status(&app.memory),
+        refused_for_memory: counters.refused_for_memory.load(Ordering::Relaxed),
         responses: std::array::from_fn(|digit| counters.answers[digit].load(Ordering::Relaxed)),
     }))
 }

@@ -141,6 +141,11 @@ impl From<PublishError> for Failure {
         match error {
             PublishError::Full => Self::later("the disk is slower than the publishers, and the ring is full")
                 .code(Code::RingFull),
+            PublishError::TooManyIds => {
+                Self::later("the memory budget has no room for more idempotency keys")
+                    .code(Code::MemoryFull)
+                    .help("raise `server.memory`, or use shorter keys")
+            }
             PublishError::Unavailable { reason } => {
                 Self::later(format!("the pipeline's journal can't be written now: {reason}"))
             }

@@ -47,7 +47,10 @@ pub(super) async fn overview(
     State(app): State<Shared>,
     Query(overrides): Query<AlertOverrides>,
 ) -> Result<Response, Failure> {
-    Ok(json(StatusCode::OK, &blocking(move || app.observer.evaluate(&overrides)).await?))
+    let memory = Some(crate::memory::status(&app.memory));
+    let mut overview = blocking(move || app.observer.evaluate(&overrides)).await?;
+    overview.memory = memory;
+    Ok(json(StatusCode::OK, &overview))
 }
 
 /// Which part of a history to return.

@@ -22,6 +22,8 @@ use crate::util::lock;
 pub(crate) struct HttpMetrics {
     pub(crate) uptime: Duration,
     pub(crate) refused_connections: u64,
+    pub(crate) memory: disruptor_api::MemoryStatus,
+    pub(crate) refused_for_memory: u64,
     /// Response counts, indexed by the first digit of the status.
     pub(crate) responses: [u64; 6],
 }
@@ -145,6 +147,21 @@ impl Scrape {
         family(out, "refused_connections_total", "Connections beyond the limit", refused)?;
         let responses = (1..=5).map(|digit| (vec![("status", format!("{digit}xx"))], http.responses[digit]));
         family(out, "http_answers_total", "Responses by status", responses)?;
+        let memory = &http.memory;
+        let used = memory.used.iter().map(|(purpose, bytes)| (vec![("use", purpose.clone())], *bytes));
+        family(out, "memory_used_bytes", "Reserved part of the memory budget, by purpose", used)?;
+        for (name, help, value) in [
+            ("memory_limit_bytes", "Size of the memory budget", Some(memory.limit)),
+            ("memory_resident_bytes", "Resident memory of the process", memory.resident),
+            (
+                "memory_waiting",
+                "Requests, readers, inputs and stages that wait for memory",
+                Some(memory.waiting),
+            ),
+            ("memory_refused_total", "Requests refused for lack of memory", Some(http.refused_for_memory)),
+        ] {
+            family(out, name, help, value.map(|value| (vec![], value)))?;
+        }
         let space = self.disk.space;
         family(
             out,

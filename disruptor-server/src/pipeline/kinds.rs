@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use disruptor_api::Problem;
+use disruptor_engine::memory::Budget;
 
 use crate::inlet::Inlet;
 use crate::inputs::Sources;
@@ -36,6 +37,15 @@ impl StageKinds {
             Err(wrong) => problems.extend(wrong),
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
+    }
+
+    /// Returns the server's memory budget. Without a server, the budget is unlimited.
+    pub(crate) fn memory(&self) -> &Budget {
+        &self.stages.memory
+    }
+
+    pub(crate) fn set_memory(&mut self, budget: Budget) {
+        self.stages.memory = budget;
     }
 
     /// Returns a copy for a dry run of examples, in which stages and inputs need no permissions.

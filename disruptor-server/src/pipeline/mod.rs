@@ -198,7 +198,9 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        Plan::new(definition, kinds).map(|plan| stream_options(definition, &plan.flow))
+        let options = stream_options(definition, &Plan::new(definition, kinds)?.flow);
+        crate::memory::attach(options, kinds.memory().account(&definition.name))
+            .map_err(|problem| vec![problem])
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.

@@ -89,6 +89,7 @@ pub(crate) struct Environment {
     pub(crate) custom: Registry,
     pub(crate) permissions: Arc<Permissions>,
     pub(crate) neighbours: Arc<Neighbours>,
+    pub(crate) memory: disruptor_engine::memory::Budget,
     /// True while examples run. Stages then have no side effects, so they need no permissions.
     pub(crate) is_dry_run: bool,
 }

@@ -1,0 +1,39 @@
+//! Measures and releases the memory of a consumer, so that a stalled consumer can hold almost none.
+
+use std::sync::Arc;
+
+use disruptor_journal::Follow;
+
+use super::Consumer;
+use crate::memory::Account;
+
+impl Consumer {
+    /// Returns the stream's [memory account](crate::Options::memory).
+    #[must_use]
+    pub fn memory(&self) -> &Account {
+        &self.core.options.memory
+    }
+
+    /// Returns the size of this consumer's buffers. A batch that the stream still caches isn't included.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        let is_cached =
+            self.core.window.find(self.batch.first()).is_some_and(|it| Arc::ptr_eq(&it, &self.batch));
+        let batch = if is_cached { 0 } else { self.batch.held_bytes() };
+        batch + self.follow.as_ref().map_or(0, Follow::held_bytes)
+    }
+
+    /// Frees this consumer's buffers, including the [current](Self::current) event. The consumer reads the
+    /// next event again when it needs it. Retention still keeps the segment that the consumer is reading.
+    pub fn release_memory(&mut self) {
+        self.batch = Arc::default();
+        self.follow.iter_mut().for_each(Follow::release_memory);
+    }
+
+    /// Frees the buffers like [`release_memory`](Self::release_memory), and moves back by one event, so that
+    /// the consumer receives its last event again.
+    pub fn release_and_repeat(&mut self) {
+        self.release_memory();
+        self.next -= 1;
+    }
+}

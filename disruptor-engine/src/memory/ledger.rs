@@ -1,0 +1,232 @@
+//! Counts the reservations of a budget, and decides which ones to grant.
+
+use std::collections::{BTreeMap, HashMap};
+use std::task::Waker;
+
+/// What memory is reserved for. Each purpose may take only a share of the budget. The shares overlap, so the
+/// total is limited as well.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Use {
+    /// The fixed cost of each open connection.
+    Connections,
+    /// Enlarged network buffers. A connection also works without them.
+    Buffers,
+    /// Small request bodies. They have their own share, so that they never queue behind large bodies.
+    SmallRequests,
+    /// All other request bodies, with their decoded events.
+    Requests,
+    /// The buffers of inputs, including decompression.
+    Inputs,
+    /// The fixed cost of each running pipeline.
+    Pipelines,
+    /// Large events that wait in a ring for the journal.
+    Rings,
+    /// Recent events that are cached for live consumers.
+    Windows,
+    /// The ids and idempotency keys of recent events.
+    Ids,
+    /// The buffers of clients that read events.
+    Readers,
+    /// The batches of stages.
+    Stages,
+    /// The working memory of filters.
+    Filters,
+}
+
+/// Every purpose in the order of its declaration, with its name and its share of the budget in sixteenths.
+const USES: [(Use, &str, usize); 12] = [
+    (Use::Connections, "connections", 13),
+    (Use::Buffers, "buffers", 1),
+    (Use::SmallRequests, "small_requests", 2),
+    (Use::Requests, "requests", 8),
+    (Use::Inputs, "inputs", 4),
+    (Use::Pipelines, "pipelines", 8),
+    (Use::Rings, "rings", 4),
+    (Use::Windows, "windows", 2),
+    (Use::Ids, "ids", 8),
+    (Use::Readers, "readers", 2),
+    (Use::Stages, "stages", 4),
+    (Use::Filters, "filters", 4),
+];
+
+/// Each purpose may use the limit divided by this number, even if other purposes have taken the whole budget.
+/// Otherwise requests could fill the budget while they wait for a stage that waits for memory.
+const GUARANTEE_DIVISOR: usize = 32;
+
+impl Use {
+    /// Returns the name that metrics use.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        USES[self as usize].1
+    }
+}
+
+/// The state of a [`Budget`](super::Budget) at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The size of the budget.
+    pub limit_bytes: usize,
+    /// The reserved bytes for each purpose.
+    pub used_bytes: Vec<(Use, usize)>,
+    /// The number of reservations that are waiting for memory.
+    pub waiting: usize,
+}
+
+impl Usage {
+    /// Returns the reserved bytes of all purposes.
+    #[must_use]
+    pub fn total_bytes(&self) -> usize {
+        self.used_bytes.iter().map(|(_, bytes)| bytes).sum()
+    }
+}
+
+/// The pipeline and the client that a reservation counts against.
+pub(super) type Owners = [Option<u64>; 2];
+
+/// The change of a reservation from one size to another.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Resize {
+    pub(super) owners: Owners,
+    pub(super) purpose: Use,
+    pub(super) from: usize,
+    pub(super) to: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    limit: usize,
+    total: usize,
+    peak: usize,
+    used: [usize; USES.len()],
+    /// What each owner holds for each purpose. Owners that hold nothing have no entry.
+    held: HashMap<(u64, Use), usize>,
+    /// The waiters of each purpose by their tickets, so the oldest waiter comes first.
+    waiters: [BTreeMap<u64, (Resize, Waker)>; USES.len()],
+    next_ticket: u64,
+    /// The waiters that must be woken once the lock is released.
+    granted: Vec<Waker>,
+}
+
+impl Ledger {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { limit, ..Self::default() }
+    }
+
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+        self.grant_waiters();
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        Usage {
+            limit_bytes: self.limit,
+            used_bytes: USES.iter().map(|it| it.0).zip(self.used).collect(),
+            waiting: self.waiters.iter().map(BTreeMap::len).sum(),
+        }
+    }
+
+    pub(super) fn take_peak(&mut self) -> usize {
+        std::mem::replace(&mut self.peak, self.total)
+    }
+
+    pub(super) fn take_granted(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.granted)
+    }
+
+    pub(super) fn share(&self, purpose: Use) -> usize {
+        self.limit / 16 * USES[purpose as usize].2
+    }
+
+    pub(super) fn used(&self, purpose: Use) -> usize {
+        self.used[purpose as usize]
+    }
+
+    pub(super) fn is_contended(&self, purpose: Use) -> bool {
+        !self.waiters[purpose as usize].is_empty()
+    }
+
+    /// Whether a reservation may grow now.
+    ///
+    /// Half of what the reservation's pipeline and client already hold is counted twice. One client that uses
+    /// one pipeline therefore gets at most about half of a share, and the rest stays free for others.
+    pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
+        let (share, used) = (self.share(purpose), self.used(purpose));
+        let room = self.limit.saturating_sub(self.total - used).min(share);
+        let room = room.max(self.limit / GUARANTEE_DIVISOR);
+        let held = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
+        let (others, held) = (used - from, owners.iter().flatten().map(held).sum::<usize>());
+        // Some work can't be split, so one large reservation may exceed the share. It is admitted while half
+        // of the share is free, which excludes a second large reservation.
+        let needed = match purpose {
+            // A stream must always be able to write, and its publisher has already allocated these bytes.
+            Use::Rings if held == 0 => return true,
+            Use::Inputs | Use::Readers | Use::Stages | Use::Filters if others == 0 => return true,
+            Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => to.min(share / 2 + 1),
+            _ => to,
+        };
+        needed.saturating_add(others + held / 2) <= room
+    }
+
+    pub(super) fn apply(&mut self, resize: Resize) {
+        self.count(resize);
+        if resize.to < resize.from {
+            self.grant_waiters();
+        }
+    }
+
+    fn count(&mut self, Resize { owners, purpose, from, to }: Resize) {
+        self.total = self.total - from + to;
+        self.peak = self.peak.max(self.total);
+        self.used[purpose as usize] = self.used(purpose) - from + to;
+        for owner in owners.into_iter().flatten() {
+            let held = self.held.entry((owner, purpose)).or_default();
+            *held = *held - from + to;
+            if *held == 0 {
+                self.held.remove(&(owner, purpose));
+            }
+        }
+    }
+
+    /// Grants every waiting reservation that fits, the oldest first. A waiter that doesn't fit is skipped,
+    /// because it may be waiting only for its own pipeline's memory.
+    fn grant_waiters(&mut self) {
+        for index in 0..USES.len() {
+            if self.waiters[index].is_empty() {
+                continue;
+            }
+            let mut waiters = std::mem::take(&mut self.waiters[index]);
+            waiters.retain(|_, (resize, waker)| {
+                let has_room = self.has_room(*resize);
+                if has_room {
+                    self.count(*resize);
+                    self.granted.push(waker.clone());
+                }
+                !has_room
+            });
+            self.waiters[index] = waiters;
+        }
+    }
+
+    /// Grants a resize, or else queues it and returns its ticket.
+    pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
+        if self.has_room(resize) {
+            self.count(resize);
+            return None;
+        }
+        self.next_ticket += 1;
+        self.waiters[resize.purpose as usize].insert(self.next_ticket, (resize, waker.clone()));
+        Some(self.next_ticket)
+    }
+
+    /// Whether a ticket is still queued. If so, `waker` replaces the ticket's waker.
+    pub(super) fn is_queued(&mut self, purpose: Use, ticket: u64, waker: &Waker) -> bool {
+        self.waiters[purpose as usize].get_mut(&ticket).map(|waiter| waiter.1.clone_from(waker)).is_some()
+    }
+
+    /// Removes a ticket from the queue. Returns false if its resize has already been granted.
+    pub(super) fn cancel(&mut self, purpose: Use, ticket: u64) -> bool {
+        self.waiters[purpose as usize].remove(&ticket).is_some()
+    }
+}

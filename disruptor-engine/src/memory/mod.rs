@@ -1,0 +1,160 @@
+//! A memory budget that several streams and their clients share.
+//!
+//! Code that is about to hold memory asks an [`Account`] for a [`Reservation`], and drops the reservation
+//! together with the memory. A stream without an account reserves nothing and never waits for memory.
+//!
+//! ```
+//! use disruptor_engine::memory::{Budget, Use};
+//!
+//! let budget = Budget::new(64 << 20);
+//! let orders = budget.account("orders");
+//! let batch = orders.try_reserve(Use::Stages, 1 << 20).expect("the budget is empty");
+//! assert_eq!(budget.usage().total_bytes(), 1 << 20);
+//! drop(batch);
+//! assert_eq!(budget.usage().total_bytes(), 0);
+//! ```
+//!
+//! All reservations share one lock, so reserve for a request or a batch, and never for each event.
+
+mod ledger;
+mod reservation;
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex};
+
+pub use ledger::{Usage, Use};
+pub use reservation::Reservation;
+
+use crate::lock::lock;
+use ledger::{Ledger, Owners};
+
+/// A limit on memory. A clone is another handle to the same budget. The default budget is unlimited, and
+/// counts nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Budget(Option<Arc<Mutex<Ledger>>>);
+
+impl Budget {
+    /// Creates a budget of this many bytes.
+    #[must_use]
+    pub fn new(limit_bytes: usize) -> Self {
+        Self(Some(Arc::new(Mutex::new(Ledger::new(limit_bytes)))))
+    }
+
+    /// Changes the limit. Existing reservations stay valid. An unlimited budget stays unlimited.
+    pub fn set_limit(&self, limit_bytes: usize) {
+        self.change(|ledger| ledger.set_limit(limit_bytes));
+    }
+
+    /// Returns the account of a pipeline. Equal names share an account.
+    #[must_use]
+    pub fn account(&self, pipeline: &str) -> Account {
+        Account { budget: self.clone(), owners: [Some(hash(pipeline)), None] }
+    }
+
+    /// Returns the account for the memory of a client that belongs to no pipeline.
+    #[must_use]
+    pub fn client(&self, client: impl Hash) -> Account {
+        Account { budget: self.clone(), owners: [None, None] }.with_client(client)
+    }
+
+    /// Returns how much of the budget is in use.
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        self.read(Ledger::usage).unwrap_or_else(|| Ledger::new(usize::MAX).usage())
+    }
+
+    /// Returns the highest total since the previous call.
+    #[must_use]
+    pub fn take_peak_bytes(&self) -> usize {
+        self.change(Ledger::take_peak).unwrap_or(0)
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Ledger) -> T) -> Option<T> {
+        self.0.as_ref().map(|ledger| read(&lock(ledger)))
+    }
+
+    /// Changes the ledger, and then wakes the waiters whose reservations the change has granted.
+    fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
+        let mut ledger = lock(self.0.as_ref()?);
+        let result = change(&mut ledger);
+        let granted = ledger.take_granted();
+        drop(ledger);
+        granted.into_iter().for_each(std::task::Waker::wake);
+        Some(result)
+    }
+}
+
+/// The part of a [`Budget`] that a pipeline or a client uses. The more memory an account holds, the less of
+/// the remaining memory it may reserve, so one account can't starve the others. The default account is
+/// unlimited.
+#[derive(Clone, Debug, Default)]
+pub struct Account {
+    budget: Budget,
+    owners: Owners,
+}
+
+impl Account {
+    /// Returns an account whose reservations count against this pipeline and also against a client.
+    #[must_use]
+    pub fn with_client(self, client: impl Hash) -> Self {
+        Self { owners: [self.owners[0], Some(hash(("client", client)))], ..self }
+    }
+
+    /// Returns a separate account for a numbered part of this pipeline.
+    pub(crate) fn part(&self, number: usize) -> Self {
+        Self { budget: self.budget.clone(), owners: [Some(hash((self.owners, number))), None] }
+    }
+
+    /// Whether the account belongs to a budget with a limit.
+    #[inline]
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.budget.0.is_some()
+    }
+
+    /// Returns a reservation of zero bytes, which can be resized later.
+    pub fn empty(&self, purpose: Use) -> Reservation {
+        Reservation::new(self.clone(), purpose)
+    }
+
+    /// Reserves memory if the budget has room for it now.
+    #[must_use]
+    pub fn try_reserve(&self, purpose: Use, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.empty(purpose);
+        reservation.try_resize(bytes).then_some(reservation)
+    }
+
+    /// Counts memory that is already allocated, even if the budget has no room for it.
+    pub fn charge(&self, purpose: Use, bytes: usize) -> Reservation {
+        let mut reservation = self.empty(purpose);
+        reservation.resize(bytes);
+        reservation
+    }
+
+    /// Returns the number of bytes that all accounts together may reserve for this purpose.
+    #[must_use]
+    pub fn share(&self, purpose: Use) -> usize {
+        self.budget.read(|ledger| ledger.share(purpose)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the number of bytes that all accounts together have reserved for this purpose.
+    #[must_use]
+    pub fn used(&self, purpose: Use) -> usize {
+        self.budget.read(|ledger| ledger.used(purpose)).unwrap_or(0)
+    }
+
+    /// Whether any reservation for this purpose is waiting for memory.
+    #[must_use]
+    pub fn is_contended(&self, purpose: Use) -> bool {
+        self.budget.read(|ledger| ledger.is_contended(purpose)).unwrap_or(false)
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,142 @@
+//! Reservations, and how they wait for memory.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use super::ledger::Resize;
+use super::{Account, Use};
+
+/// Bytes that count against a budget until this value is dropped.
+#[derive(Debug)]
+#[must_use = "the memory is released when the reservation is dropped"]
+pub struct Reservation {
+    account: Account,
+    purpose: Use,
+    bytes: usize,
+}
+
+impl Reservation {
+    pub(super) fn new(account: Account, purpose: Use) -> Self {
+        Self { account, purpose, bytes: 0 }
+    }
+
+    /// Returns the size of the reservation.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the account that the reservation counts against.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    fn to(&self, bytes: usize) -> Resize {
+        Resize { owners: self.account.owners, purpose: self.purpose, from: self.bytes, to: bytes }
+    }
+
+    /// Changes the size, even if the budget has no room. Use this for memory that is already allocated.
+    pub fn resize(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.account.budget.change(|ledger| ledger.apply(self.to(bytes)));
+            self.bytes = bytes;
+        }
+    }
+
+    /// Changes the size if the budget has room now, and returns whether it had. Shrinking always succeeds.
+    #[must_use]
+    pub fn try_resize(&mut self, bytes: usize) -> bool {
+        if bytes <= self.bytes {
+            self.resize(bytes);
+            return true;
+        }
+        let resize = self.to(bytes);
+        let granted =
+            self.account.budget.change(|ledger| ledger.has_room(resize).then(|| ledger.apply(resize)));
+        let is_granted = granted.is_none_or(|granted| granted.is_some());
+        if is_granted {
+            self.bytes = bytes;
+        }
+        is_granted
+    }
+
+    /// Changes the size, and blocks for at most `timeout` until the budget has room. Returns whether the size
+    /// was changed.
+    #[must_use]
+    pub fn resize_within(&mut self, bytes: usize, timeout: Duration) -> bool {
+        if self.try_resize(bytes) {
+            return true;
+        }
+        let (started, waker) = (Instant::now(), Waker::from(Arc::new(Unpark(thread::current()))));
+        let mut growth = Growth { reservation: self, bytes, ticket: None };
+        while Pin::new(&mut growth).poll(&mut Context::from_waker(&waker)).is_pending() {
+            let Some(left) = timeout.checked_sub(started.elapsed()) else { break };
+            thread::park_timeout(left);
+        }
+        drop(growth);
+        self.bytes == bytes
+    }
+
+    /// Changes the size, and waits in an async task until the budget has room. Apply your own timeout:
+    /// reservations that wait to grow may be waiting for each other.
+    pub fn resize_async(&mut self, bytes: usize) -> impl Future<Output = ()> + Send + '_ {
+        Growth { reservation: self, bytes, ticket: None }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+/// Waits in the ledger's queue. The ledger counts the new size at the moment when it grants the ticket.
+struct Growth<'a> {
+    reservation: &'a mut Reservation,
+    bytes: usize,
+    ticket: Option<u64>,
+}
+
+impl Future for Growth<'_> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let Self { reservation, bytes, ticket } = &mut *self;
+        if *bytes <= reservation.bytes {
+            reservation.resize(*bytes);
+            return Poll::Ready(());
+        }
+        let (resize, waker) = (reservation.to(*bytes), context.waker());
+        let queued = reservation.account.budget.change(|ledger| match *ticket {
+            None => ledger.grant_or_queue(resize, waker),
+            Some(ticket) => ledger.is_queued(resize.purpose, ticket, waker).then_some(ticket),
+        });
+        *ticket = queued.flatten();
+        if ticket.is_some() {
+            return Poll::Pending;
+        }
+        reservation.bytes = *bytes;
+        Poll::Ready(())
+    }
+}
+
+impl Drop for Growth<'_> {
+    fn drop(&mut self) {
+        let (Some(ticket), purpose) = (self.ticket, self.reservation.purpose) else { return };
+        if self.reservation.account.budget.change(|ledger| ledger.cancel(purpose, ticket)) == Some(false) {
+            self.reservation.bytes = self.bytes;
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

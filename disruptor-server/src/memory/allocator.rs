@@ -1,0 +1,50 @@
+//! Makes glibc's allocator return freed memory. By default, each of its many arenas keeps the memory of its
+//! own highest load. On other platforms, these functions do nothing.
+
+pub(super) use platform::{configure, trim};
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "only the C library can release the memory that its allocator keeps")]
+mod platform {
+    use libc::{M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, c_int};
+
+    /// Larger allocations get their own mapping, which is removed when they are freed. The buffers that
+    /// ordinary requests and readers use are smaller, and are reused without page faults.
+    const MMAP_THRESHOLD_BYTES: c_int = 4 << 20;
+
+    /// The free memory that an arena may keep at its end.
+    const TRIM_THRESHOLD_BYTES: c_int = 16 << 20;
+
+    /// The budget that each arena needs. One arena can't use the free memory of another.
+    const ARENA_BYTES: usize = 256 << 20;
+
+    /// Adapts the allocator to a budget. It affects the whole process.
+    pub(in crate::memory) fn configure(limit_bytes: usize) {
+        // This is the allocator's own default.
+        let max_arenas = 8 * std::thread::available_parallelism().map_or(1, usize::from);
+        let arenas = c_int::try_from((limit_bytes / ARENA_BYTES).clamp(1, max_arenas)).unwrap_or(c_int::MAX);
+        let settings = [
+            (M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
+            (M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
+            (M_ARENA_MAX, arenas),
+        ];
+        for (parameter, value) in settings {
+            // SAFETY: `mallopt` takes no pointers. These parameters only select how later calls obtain memory,
+            // and every value that a concurrent call may read is valid.
+            unsafe { libc::mallopt(parameter, value) };
+        }
+    }
+
+    /// Returns all free pages to the operating system.
+    pub(in crate::memory) fn trim() {
+        // SAFETY: `malloc_trim` takes no pointers, locks each arena, and releases only free memory.
+        unsafe { libc::malloc_trim(0) };
+    }
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+mod platform {
+    pub(in crate::memory) fn configure(_limit_bytes: usize) {}
+
+    pub(in crate::memory) fn trim() {}
+}

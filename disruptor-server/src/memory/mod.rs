@@ -1,0 +1,84 @@
+//! The server's memory budget: its size, its status, and the return of freed memory to the operating system.
+
+mod allocator;
+mod system;
+
+use std::time::Duration;
+
+use disruptor_api::{ByteSize, Code, MemoryStatus, Problem, build};
+use disruptor_engine::Options;
+use disruptor_engine::memory::{Account, Budget, Use};
+
+/// The smallest budget in which a pipeline with the default settings works.
+const MIN_LIMIT_BYTES: u64 = 16 << 20;
+
+/// The default budget if the operating system reports no limit at all.
+const FALLBACK_LIMIT_BYTES: u64 = 1 << 30;
+
+/// How often the server checks whether the load has dropped.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Free memory is returned to the operating system once the load has dropped by this much.
+const MIN_TRIM_BYTES: usize = 4 << 20;
+
+/// Returns the error in the setting `server.memory`.
+pub(crate) fn check(setting: Option<ByteSize>) -> Option<Problem> {
+    let bytes = setting.filter(|bytes| bytes.0 < MIN_LIMIT_BYTES)?;
+    let help = format!("choose at least {}, or remove the key", ByteSize(MIN_LIMIT_BYTES));
+    Some(Problem::new(format!("a memory budget of {bytes} is too small")).at("").help(help))
+}
+
+/// Returns the size of the budget. The default leaves half of the available memory for what the budget
+/// doesn't count, such as thread stacks, socket buffers and the allocator's fragmentation.
+pub(crate) fn limit(setting: Option<ByteSize>) -> ByteSize {
+    setting.unwrap_or_else(|| {
+        let bytes = system::available_bytes().map_or(FALLBACK_LIMIT_BYTES, |bytes| bytes / 2);
+        ByteSize(bytes.max(MIN_LIMIT_BYTES) >> 20 << 20)
+    })
+}
+
+/// Applies the setting `server.memory`.
+pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
+    let bytes = usize::try_from(limit(setting).0).unwrap_or(usize::MAX);
+    budget.set_limit(bytes);
+    allocator::configure(bytes);
+}
+
+/// Makes a stream count against an account. Fails if the stream's ring alone would exhaust the budget.
+pub(crate) fn attach(options: Options, account: Account) -> Result<Options, Problem> {
+    let (needed, share) = (options.running_bytes(), account.share(Use::Pipelines));
+    if needed <= share {
+        return Ok(options.memory(account));
+    }
+    let text =
+        format!("the ring needs {} MiB, and the memory budget allows {} MiB", needed >> 20, share >> 20);
+    let help = "choose a smaller `size`, or raise `server.memory`";
+    Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue))
+}
+
+/// Returns how much of the budget is in use.
+pub(crate) fn status(budget: &Budget) -> MemoryStatus {
+    let usage = budget.usage();
+    build!(MemoryStatus {
+        limit: usage.limit_bytes as u64,
+        used: usage.used_bytes.iter().map(|(it, bytes)| (it.name().to_owned(), *bytes as u64)).collect(),
+        waiting: usage.waiting as u64,
+        resident: system::resident_bytes(),
+    })
+}
+
+/// Returns freed memory to the operating system whenever the load has dropped. Under a steady load, the
+/// allocator keeps its memory, because it would only have to request the pages again.
+pub(crate) async fn return_unused(budget: Budget) {
+    let mut highest = 0;
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        let recent = budget.take_peak_bytes();
+        highest = recent.max(highest);
+        if highest - recent >= MIN_TRIM_BYTES.max(highest / 4) {
+            highest = recent;
+            // If the task fails, the runtime is shutting down.
+            let _ = tokio::task::spawn_blocking(allocator::trim).await;
+        }
+    }
+}

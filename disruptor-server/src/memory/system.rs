@@ -1,0 +1,76 @@
+//! Reads how much memory the process may use, and how much it uses.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
+
+/// Returns the lowest of the process's resource limits, its control groups' limits and the machine's memory.
+pub(super) fn available_bytes() -> Option<u64> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits = [
+        getrlimit(Resource::Data).current,
+        getrlimit(Resource::As).current,
+        cgroup_limit(Path::new("/sys/fs/cgroup"), &groups),
+        read_kib("/proc/meminfo", "MemTotal:"),
+    ];
+    limits.into_iter().flatten().min()
+}
+
+/// Returns the resident memory of the process.
+pub(super) fn resident_bytes() -> Option<u64> {
+    read_kib("/proc/self/status", "VmRSS:")
+}
+
+/// Returns the size in a line such as `MemTotal: 1024 kB`, in bytes.
+fn read_kib(file: &str, key: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
+    Some(value.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
+
+/// Returns the lowest memory limit of the control groups in `groups`, which is the text of
+/// `/proc/self/cgroup`. The limits of parent groups apply too. In a container, the process's own group may be
+/// mounted at `root` under another path than `groups` names, so missing directories are skipped.
+fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let limit_of = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (mount, files) = if controllers.is_empty() {
+            (root.to_owned(), &["memory.max", "memory.high"][..])
+        } else if controllers.split(',').any(|controller| controller == "memory") {
+            (root.join("memory"), &["memory.limit_in_bytes"][..])
+        } else {
+            return None;
+        };
+        let directories = Path::new(group.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
+        let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
+        // A group without a limit has the value `max`.
+        paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok()).min()
+    };
+    groups.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_a_group_and_its_parents_applies() {
+        let root = tempfile::tempdir().expect("a directory");
+        let write = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            fs::write(path, text).expect("written");
+        };
+        let limit = |groups| cgroup_limit(root.path(), groups);
+        write("a/b/memory.max", "max\n");
+        assert_eq!(limit("0::/a/b\n"), None);
+        write("a/memory.max", "900\n");
+        assert_eq!(limit("0::/a/b\n"), Some(900));
+        write("a/b/memory.high", "800\n");
+        assert_eq!(limit("0::/a/b\n"), Some(800));
+        write("memory/memory.limit_in_bytes", "700\n");
+        assert_eq!(limit("5:cpu:/a\n4:memory:/docker/1234\n0::/\n"), Some(700), "version 1, in a container");
+        assert_eq!(limit("5:cpu:/a\n"), None);
+    }
+}
