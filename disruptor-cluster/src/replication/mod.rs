@@ -74,6 +74,10 @@ pub trait Host: Send + 'static {
     /// [`release`](Self::release).
     fn follow(&mut self, stream: Stream);
 
+    /// Called once after each [`follow`](Self::follow), and before [`lead`](Self::lead), when the replica has
+    /// the notes and saved states that belong to its events. A new replica first has to fetch them.
+    fn restored(&mut self) {}
+
     /// Called when this node becomes the leader. At this point, all events from earlier leaders are
     /// committed, publishing is possible, and stages can start.
     fn lead(&mut self);
@@ -87,6 +91,12 @@ pub trait Host: Send + 'static {
         None
     }
 
+    /// Returns whether the application could serve as the leader now. Unlike a [`problem`](Self::problem), the
+    /// result doesn't interrupt replication. This is called after each batch of events, so it must be cheap.
+    fn readiness(&self) -> Readiness {
+        Readiness::Ready
+    }
+
     /// Whether some node is known to have events of this stream. If so, an empty replica that finds an empty
     /// log waits for that node instead of starting a new history.
     fn expects_events(&self) -> bool {
@@ -96,6 +106,29 @@ pub trait Host: Send + 'static {
     /// Receives a line for the application's log: a change of role or of voters, or events that were moved
     /// aside.
     fn log(&mut self, _line: &str) {}
+}
+
+/// Whether a [`Host`] could serve as the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Readiness {
+    /// It could serve at once.
+    Ready,
+    /// It can't serve now, for this reason. Its node leads only while no other node is ready.
+    NotReady(String),
+    /// It would give wrong results, for this reason. Its node doesn't stand for election.
+    Barred(String),
+}
+
+impl Readiness {
+    /// Returns why the host isn't ready.
+    #[must_use]
+    pub fn reason(self) -> Option<String> {
+        match self {
+            Self::Ready => None,
+            Self::NotReady(reason) | Self::Barred(reason) => Some(reason),
+        }
+    }
 }
 
 /// A node's role in a replicated stream.

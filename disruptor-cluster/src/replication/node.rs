@@ -15,7 +15,7 @@ use super::log::Log;
 use super::place::Place;
 use super::talk::Talk;
 use super::term::{History, MIN_QUORUM_VOTERS};
-use super::{Command, Consistency, Details, Host, REPLICATE, Role, Status, Task, move_aside};
+use super::{Command, Consistency, Details, Host, REPLICATE, Readiness, Role, Status, Task, move_aside};
 use crate::{Cluster, Error};
 
 /// The delay before a retry.
@@ -55,6 +55,8 @@ pub(super) struct Node {
     resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     is_given: bool,
+    /// Whether the host knows that this stream is restored.
+    is_restored: bool,
     /// The deadline until which this node keeps requesting a handover. It is kept when an error causes the
     /// stream to be reopened.
     asks_until: Instant,
@@ -106,6 +108,7 @@ impl Node {
             commands,
             status,
             is_given: false,
+            is_restored: false,
             asks_until: Instant::now(),
         }
     }
@@ -162,7 +165,7 @@ impl Node {
             ballot: place.ballot(),
             epoch: place.epoch(),
             history: History { ballot: place.rank(), end },
-            can_lead: self.can_lead(),
+            can_lead: self.is_ready(),
             is_attached,
         };
         self.standing.send_replace(standing.clone());
@@ -184,8 +187,25 @@ impl Node {
         standing
     }
 
-    pub(super) fn can_lead(&self) -> bool {
+    fn is_fit(&self) -> bool {
         Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
+    }
+
+    /// Whether this node may stand for election.
+    pub(super) fn can_lead(&self) -> bool {
+        self.is_fit() && !matches!(self.host.readiness(), Readiness::Barred(_))
+    }
+
+    /// Whether this node could serve at once. Other nodes defer or hand over only to a node that is ready.
+    pub(super) fn is_ready(&self) -> bool {
+        self.is_fit() && self.host.readiness() == Readiness::Ready
+    }
+
+    /// Tells the host that the replica is restored, unless the host already knows.
+    pub(super) fn set_restored(&mut self) {
+        if !std::mem::replace(&mut self.is_restored, true) {
+            self.host.restored();
+        }
     }
 
     /// Keeps this node from leading for a while.
@@ -207,7 +227,7 @@ impl Node {
     }
 
     pub(super) fn wants_to_lead(&self) -> bool {
-        Instant::now() < self.asks_until && self.can_lead()
+        Instant::now() < self.asks_until && self.is_ready()
     }
 
     /// Whether an operator has asked to make this replica's history authoritative.
@@ -272,10 +292,14 @@ impl Node {
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         self.host.follow(stream.clone());
-        self.is_given = true;
+        (self.is_given, self.is_restored) = (true, false);
+        if place.leader.is_some() && !place.needs_snapshot {
+            self.set_restored();
+        }
         let result = match self.follow(&log, &stream, &mut source, &mut place).await {
             Ok(Next::Lead) => {
                 self.asks_until = Instant::now();
+                self.set_restored();
                 self.lead(&log, &stream, &mut source, &mut place, notes).await
             }
             other => other,

@@ -1,6 +1,6 @@
-//! Standbys take over as soon as the leader's process has exited.
+//! When standbys take over, and which standby does.
 
-use disruptor_cluster::replication::{Consistency, Role};
+use disruptor_cluster::replication::{Consistency, Readiness, Role};
 use testkit::{LONG, until, within};
 
 use crate::nodes::Node;
@@ -34,5 +34,31 @@ fn standbys_take_over_from_an_exited_leader_before_the_lease_expires() {
             node.wait_to_have(published + 1);
             assert_eq!(node.events().last().map(String::as_str), Some("after"));
         }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_barred_node_only_votes_and_a_node_that_is_not_ready_leads_as_a_last_resort() {
+    within("a barred node only votes, and a node that is not ready leads as a last resort", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let start = |name| Node::start(&server, &scratch, name, Consistency::Quorum);
+        let mut first = start("a");
+        first.wait_to_lead();
+        let [barred, slow] = ["b", "c"].map(start);
+        until("all three nodes vote", || first.replication().details().voters.len() == 3);
+        barred.set_readiness(Readiness::Barred("it has diverged".to_owned()));
+        slow.set_readiness(Readiness::NotReady("it is recovering".to_owned()));
+
+        first.kill();
+        slow.wait_to_lead();
+        slow.publish(&["1"]);
+        barred.wait_to_have(1);
+        assert_eq!(barred.replication().status().leader.as_deref(), Some("c"));
+
+        first.resume(&server);
+        first.wait_to_lead();
+        assert_eq!(first.events(), ["1"]);
     });
 }

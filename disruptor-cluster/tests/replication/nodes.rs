@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, Weak};
 
-use disruptor_cluster::replication::{Consistency, Host, Replication, Role};
+use disruptor_cluster::replication::{Consistency, Host, Readiness, Replication, Role};
 use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Options, Retention, Start, Stream};
 use testkit::{LONG, until};
@@ -14,6 +14,7 @@ use crate::servers::Server;
 #[derive(Clone, Default)]
 struct Program {
     stream: Arc<(Mutex<Option<Stream>>, Condvar)>,
+    readiness: Arc<Mutex<Option<Readiness>>>,
 }
 
 impl Host for Program {
@@ -23,6 +24,10 @@ impl Host for Program {
     }
 
     fn lead(&mut self) {}
+
+    fn readiness(&self) -> Readiness {
+        self.readiness.lock().expect("no panic").clone().unwrap_or(Readiness::Ready)
+    }
 
     fn release(&mut self) {
         *self.stream.0.lock().expect("no panic") = None;
@@ -91,6 +96,10 @@ impl Node {
         // would still deliver buffered records.
         until("its thread has ended", || Arc::strong_count(&cluster) == 1);
         until("the program has no stream", || self.program.stream.0.lock().expect("no panic").is_none());
+    }
+
+    pub(crate) fn set_readiness(&self, readiness: Readiness) {
+        *self.program.readiness.lock().expect("no panic") = Some(readiness);
     }
 
     pub(crate) fn replication(&self) -> &Replication {

@@ -88,10 +88,12 @@ impl Leading<'_> {
         Some(Error::NoQuorum { pipeline: pipeline(), missing }.to_string())
     }
 
-    /// Hands over if this node's disk or host has failed, and another node can take over.
+    /// Hands over if this node's disk has failed or its host isn't ready, and another node can take over.
     pub(super) fn check_fitness(&mut self) {
+        let host = &self.node.host;
         if self.end.is_none()
-            && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem())
+            && let Some(reason) =
+                self.stream.unavailable().or_else(|| host.problem()).or_else(|| host.readiness().reason())
             && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
         {
             self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));

@@ -389,6 +389,9 @@ impl Standby<'_> {
         }
         let standing = self.node.show(self.copy.place, self.copy.replica.next_sequence(), !self.is_detached);
         self.confirm()?;
+        if !self.is_detached && !self.is_behind() && self.copy.place.leader.is_some() {
+            self.node.set_restored();
+        }
         self.acknowledge(standing.can_lead).await;
         self.tell();
         if self.is_unsaved && self.stored.0.elapsed() >= CHECKPOINT_INTERVAL {

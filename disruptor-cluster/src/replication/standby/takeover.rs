@@ -28,6 +28,9 @@ const HEAD_START: Duration = Duration::from_millis(100);
 /// The number of lease periods without a leader during which a node defers to a replica with more events.
 const PATIENT_LEASES: u32 = 4;
 
+/// The number of lease periods without a leader after which a node stands although its host isn't ready.
+const NOT_READY_LEASES: u32 = 2;
+
 /// A standby's election state.
 #[derive(Debug)]
 pub(super) struct Takeover {
@@ -121,7 +124,7 @@ impl Standby<'_> {
             (self.takeover.is_blocked, self.problem) = (true, Some(Error::Gap { next: 0 }.to_string()));
             return Ok(false);
         }
-        if !is_forced && (self.rechecks() || self.gives_way().await) {
+        if !is_forced && (self.waits_for_ready_node() || self.rechecks() || self.gives_way().await) {
             return Ok(false);
         }
         // A disk that can't store the checkpoint can't store events either.
@@ -171,6 +174,17 @@ impl Standby<'_> {
             (self.is_detached, self.must_check_log, self.takeover.has_rechecked) = (false, true, true);
         }
         rechecks
+    }
+
+    /// Whether this node's host isn't ready, and another node may still take over instead.
+    fn waits_for_ready_node(&mut self) -> bool {
+        let waits = self.copy.place.voters().len() > 1
+            && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
+            && !self.node.is_ready();
+        if waits {
+            self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY;
+        }
+        waits
     }
 
     /// Whether this node lets another node stand for election first. It does so if the log's leader is on
