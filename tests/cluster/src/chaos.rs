@@ -1,14 +1,13 @@
 //! Random faults under load, followed by a consistency check.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::check::{Events, History};
 use crate::client::Client;
-use crate::load::Load;
-use crate::network::Host;
+use crate::ledger::{self, Mix, Transfers};
+use crate::load::{Load, Shared};
+use crate::network::{Host, Hosts};
 use crate::plan::{Fault, Planned, plan};
 use crate::recreate::Recreated;
 use crate::servers::{Servers, panics};
@@ -17,17 +16,39 @@ use crate::servers::{Servers, panics};
 /// is for busy machines.
 const RECOVERY: Duration = Duration::from_secs(120);
 
+/// Clients that send requests while faults are injected.
+pub(crate) trait Workload {
+    fn shared(&self) -> &Shared;
+
+    /// Stops the clients, and compares what they saw with what the nodes have. Returns a summary of what was
+    /// compared, and the violations.
+    fn check(self: Box<Self>, client: &Client) -> io::Result<(String, Vec<String>)>;
+}
+
 /// Injects the faults of `seed` into a cluster, and returns whether its guarantees held.
 pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
-    let client = begin(servers, "quorum", "all")?;
+    let is_ledger = servers.access().pipeline == ledger::NAME;
+    let client = if is_ledger { ledger::begin(servers.access())? } else { begin(servers, "quorum", "all")? };
     let mut recreated = Recreated::new(servers.access());
     recreated.again(0)?;
     let start = Instant::now();
     let log = |text: &str| println!("{:7.1} s  {text}", start.elapsed().as_secs_f64());
     log(&format!("seed {seed}: {} s of faults", length.as_secs()));
-    let load = Load::start(servers.access(), seed, start);
+    let mut plan = plan(seed, length);
+    let access = servers.access();
+    let workload: Box<dyn Workload> = if is_ledger {
+        // Deleting a second pipeline doesn't concern the service. Losing a node's disk does.
+        for one in &mut plan {
+            if let Fault::Recreate(node) = one.fault {
+                one.fault = Fault::Wipe(Hosts::new([node]));
+            }
+        }
+        Box::new(Transfers::start(access, Mix::CHAOS, seed).logged(access, start))
+    } else {
+        Box::new(Load::start(access, seed, start))
+    };
+    let load = workload.shared();
 
-    let plan = plan(seed, length);
     let mut steps: Vec<(Duration, bool, Planned)> = Vec::new();
     for one in &plan {
         steps.extend([(one.begins, true, *one), (one.ends, false, *one)]);
@@ -57,7 +78,7 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
             }
         }
         let is_alone = planned.fault.is_alone();
-        let whole = || settle(&client, &load).and_then(|()| recreated.check());
+        let whole = || settle(&client, load).and_then(|()| recreated.check());
         let mut recovered = if begins && is_alone { whole() } else { Ok(()) };
         if begins && recovered.is_ok() {
             let duration = (planned.ends - planned.begins).as_secs_f64();
@@ -83,11 +104,11 @@ pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Res
     if problems.is_empty() {
         problems.extend(recreated.check().err().map(|error| error.to_string()));
     }
-    compare(servers, &client, load, problems, &format!("seed {seed}, {begun} faults"))
+    compare(servers, &client, workload, problems, &format!("seed {seed}, {begun} faults"))
 }
 
 /// Waits until events are being acknowledged, and all nodes have the events published before this call.
-pub(crate) fn settle(client: &Client, load: &Load) -> io::Result<()> {
+pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
     let (before, mut target) = (load.acknowledged(), None);
     wait("the cluster to be whole again", || {
         let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
@@ -98,15 +119,16 @@ pub(crate) fn settle(client: &Client, load: &Load) -> io::Result<()> {
     })
 }
 
-/// Stops the load, and compares the acks that clients got with the nodes' events. Returns whether they match
+/// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they match
 /// and there are no other problems.
 pub(crate) fn compare(
     servers: &Servers,
     client: &Client,
-    load: Load,
+    workload: Box<dyn Workload>,
     mut problems: Vec<String>,
     run: &str,
 ) -> io::Result<bool> {
+    let load = workload.shared();
     let before = load.acknowledged();
     let recovered = wait("requests to be acknowledged again", || match load.acknowledged() {
         now if now > before + 20 => Ok(()),
@@ -116,50 +138,17 @@ pub(crate) fn compare(
         load.abandon();
     }
     println!("{} requests were acknowledged", load.acknowledged());
-    let (mut history, wrong) = load.stop();
-    history.nodes = final_events(client, &history)?;
+    let (compared, violations) = workload.check(client)?;
+    problems.extend(violations);
     problems.extend(recovered.err().map(|error| error.to_string()));
     for host in Host::NODES {
         problems.extend(panics(&servers.log(host))?.into_iter().map(|line| format!("{host}: {line}")));
     }
-    let mut kinds = BTreeMap::new();
-    wrong.into_iter().for_each(|text| *kinds.entry(text).or_insert(0) += 1);
-    problems.extend(kinds.into_iter().map(|(text, count)| format!("{count} times: {text}")));
-    let report = history.check();
-    print!("{report}");
     problems.iter().take(20).for_each(|problem| println!("{problem}"));
-    let events = history.nodes.first().map_or(0, |(_, events)| events.len());
-    let is_right = report.is_clean() && problems.is_empty();
+    let is_right = problems.is_empty();
     let verdict = if is_right { "held" } else { "BROKE" };
-    println!("{run}: the cluster {verdict} its promises, with {events} events");
+    println!("{run}: the cluster {verdict} its promises, with {compared}");
     Ok(is_right)
-}
-
-/// Waits until all nodes have the same number of events or stop receiving events, then reads every node's
-/// events.
-fn final_events(client: &Client, history: &History) -> io::Result<Vec<(String, Events)>> {
-    let told = history.requests.iter().flatten().filter_map(|request| request.told);
-    let last = told.max().unwrap_or(0);
-    let mut nodes: Vec<(String, Events)> =
-        Host::NODES.iter().map(|host| (host.to_string(), Events::new())).collect();
-    let complete = wait("all nodes to have all events", || {
-        for (index, (name, events)) in nodes.iter_mut().enumerate() {
-            let from = events.last().map_or(0, |(sequence, _)| sequence + 1);
-            let result = client.read(index, from, false, events);
-            let end = events.last().map(|(sequence, _)| *sequence);
-            if end < Some(last) {
-                return Err(format!("{name} has events up to {end:?}, not {last} ({result:?})"));
-            }
-        }
-        let ends = nodes.iter().map(|(_, events)| events.len());
-        let (least, most) = (ends.clone().min(), ends.max());
-        if least == most { Ok(()) } else { Err(format!("one has {least:?} events, another {most:?}")) }
-    });
-    // The comparison will report which events are missing.
-    if let Err(error) = complete {
-        println!("{error}");
-    }
-    Ok(nodes)
 }
 
 /// Waits until the servers work, and creates the pipeline.

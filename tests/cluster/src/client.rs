@@ -69,7 +69,7 @@ impl Client {
             .timeout_send_body(Some(patience))
             .timeout_per_read(Some(patience))
             .build();
-        Self { access: access.clone(), agent: config.new_agent(), pipeline: "orders", node: 0 }
+        Self { access: access.clone(), agent: config.new_agent(), pipeline: access.pipeline, node: 0 }
     }
 
     /// Returns a client of another pipeline.
@@ -77,7 +77,7 @@ impl Client {
         Self { pipeline, ..self }
     }
 
-    fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("{PIPELINES}/{}", self.pipeline)
     }
 

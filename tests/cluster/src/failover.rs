@@ -27,17 +27,23 @@ pub(crate) fn run(servers: &mut Servers, times: usize, fault: impl Fn(usize) -> 
         gaps.push(gap);
         fault.end(servers)?;
     }
+    Ok(report(gaps))
+}
+
+/// Prints a summary of the failover times. Returns whether 99 % of them are below 3 s.
+pub(crate) fn report(mut gaps: Vec<Duration>) -> bool {
+    let times = gaps.len();
     gaps.sort();
     let seconds = |share: usize| gaps[(gaps.len() * share / 100).min(gaps.len() - 1)].as_secs_f64();
     let below = gaps.iter().filter(|gap| gap.as_secs() < 3).count();
     println!(
-        "from the loss to the next acknowledged event: median {:.2} s, slowest tenth from {:.2} s, slowest \
-         {:.2} s; {below} of {times} in less than 3 s",
+        "from the loss to the next acknowledged event: median {:.3} s, p90 {:.3} s, slowest \
+         {:.3} s; {below} of {times} in less than 3 s",
         seconds(50),
         seconds(90),
         seconds(100),
     );
-    Ok(below * 100 >= times * 99)
+    below * 100 >= times * 99
 }
 
 /// Returns the leader if all nodes agree on it and have its last event.

@@ -9,6 +9,7 @@ mod client;
 mod cores;
 mod failover;
 mod inject;
+mod ledger;
 mod load;
 mod network;
 mod plan;
@@ -61,6 +62,9 @@ enum Task {
         /// Promote another node instead of injecting a fault
         #[arg(long, conflicts_with = "machine")]
         handover: bool,
+        /// How many clients call the ledger without a pause
+        #[arg(long, default_value_t = 16, requires = "ledger")]
+        clients: u16,
     },
     /// Upgrade a cluster of an earlier version one server at a time, under load
     Upgrade {
@@ -70,6 +74,15 @@ enum Task {
     },
     /// Measure how many events a second a pipeline takes in batches
     Speed(speed::Options),
+    /// Measure the throughput and the latency of calls to the ledger on three nodes
+    Calls {
+        /// How many clients call the leader without a pause
+        #[arg(long, default_value_t = 64)]
+        clients: u16,
+        /// How long to measure, in seconds
+        #[arg(long, default_value_t = 10)]
+        seconds: u64,
+    },
 }
 
 /// Runs the command of the arguments.
@@ -96,16 +109,35 @@ fn run(Arguments { command, mut programs }: Arguments) -> io::Result<bool> {
             let new = std::mem::replace(&mut programs.disruptor, from);
             upgrade::run(&mut Servers::start(programs, Some(Network::new(0)?))?, &new)
         }
-        Task::Failover { times, machine, handover } => {
-            // With redirects, a request sent to a standby is acknowledged only once that standby is the
-            // leader.
-            programs.redirects = true;
-            let mut servers = Servers::start(programs, Some(Network::new(0)?))?;
-            failover::run(&mut servers, times, |leader| match (machine, handover) {
+        Task::Failover { times, machine, handover, clients } => {
+            let fault = |leader: usize| match (machine, handover) {
                 (true, _) => Fault::PowerOff(Hosts::new([Host::NODES[leader], Host::NATS[leader]])),
                 (_, true) => Fault::Promote(Host::NODES[(leader + 1) % 3]),
                 _ => Fault::Kill(Hosts::new([Host::NODES[leader]])),
-            })
+            };
+            if programs.ledger {
+                // Only a power failure needs the simulated network, whose packets would use CPU time.
+                let network = if machine {
+                    Some(Network::new(0)?)
+                } else {
+                    network::enable_loopback().map(|()| None)?
+                };
+                return ledger::measure::failover(
+                    &mut Servers::start(programs, network)?,
+                    times,
+                    clients,
+                    fault,
+                );
+            }
+            // With redirects, a request sent to a standby is acknowledged only once that standby is the
+            // leader.
+            programs.redirects = true;
+            failover::run(&mut Servers::start(programs, Some(Network::new(0)?))?, times, fault)
+        }
+        Task::Calls { clients, seconds } => {
+            network::enable_loopback()?;
+            programs.ledger = true;
+            ledger::measure::calls(&Servers::start(programs, None)?, clients, Duration::from_secs(seconds))
         }
         // Skip the simulated network, whose packets would use CPU time.
         Task::Speed(options) => {

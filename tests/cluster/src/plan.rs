@@ -26,7 +26,7 @@ pub(crate) enum Fault {
         forgets: usize,
         stalls: usize,
     },
-    /// These nats-servers are killed, and start with empty stores.
+    /// These servers are killed, and start with empty disks.
     Wipe(Hosts),
     FullDisk(Host),
     /// When the fault ends, a node restarts with the disk that `source` had when the fault began. That disk

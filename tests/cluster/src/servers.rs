@@ -21,6 +21,12 @@ pub(crate) struct Programs {
     /// The program `disruptor`
     #[arg(long, env = "DISRUPTOR", global = true, default_value = "disruptor")]
     pub(crate) disruptor: PathBuf,
+    /// Run the service of `examples/ledger` on the nodes, and check its replies against a model
+    #[arg(long, global = true)]
+    pub(crate) ledger: bool,
+    /// The program `ledger`
+    #[arg(long, env = "LEDGER", global = true, default_value = "ledger")]
+    ledger_program: PathBuf,
     /// The program `nats-server`
     #[arg(long, env = "NATS_SERVER", global = true, default_value = "nats-server")]
     nats_server: PathBuf,
@@ -47,6 +53,8 @@ pub(crate) struct Access {
     /// The address of each node, such as `10.0.0.2:8081`.
     pub(crate) nodes: [String; 3],
     pub(crate) token: String,
+    /// The pipeline under test.
+    pub(crate) pipeline: &'static str,
 }
 
 pub(crate) struct Servers {
@@ -67,8 +75,9 @@ impl Servers {
             .map_err(|error| io::Error::other(format!("{}: {error}", programs.disruptor.display())))?;
         let created: Value = serde_json::from_slice(&output.stdout)?;
         let token = created["token"].as_str().unwrap_or_default().to_owned();
+        let pipeline = if programs.ledger { crate::ledger::NAME } else { "orders" };
         let mut servers = Self {
-            access: Access { nodes: [const { String::new() }; 3], token },
+            access: Access { nodes: [const { String::new() }; 3], token, pipeline },
             network,
             programs,
             running: Vec::new(),
@@ -109,8 +118,17 @@ impl Servers {
             cluster["redirect"] = true.into();
         }
         let sync_interval = if self.programs.sync_nats { "always" } else { "2m" };
-        let config = json!({"server": {"tokens": [token], "cluster": cluster}});
-        fs::write(directory.join("disruptor.json"), config.to_string())?;
+        for (index, node) in Host::NODES.into_iter().enumerate() {
+            let seeds = Host::NODES.into_iter().filter(|seed| *seed != node);
+            cluster["node"] = node.to_string().into();
+            cluster["bind"] = self.address(node, 7_946).into();
+            cluster["seeds"] = seeds.map(|seed| self.address(seed, 7_946)).collect();
+            // List the nats-server on the node's own machine first.
+            let nats = (index..index + 3).map(|index| self.address(Host::NATS[index % 3], 4_222));
+            cluster["nats"] = nats.map(|address| format!("nats://{address}")).collect();
+            let config = json!({"server": {"tokens": [token], "cluster": cluster}});
+            fs::write(directory.join(format!("{node}.json")), config.to_string())?;
+        }
         let routes = Host::NATS.map(|nats| format!("nats://{}", self.address(nats, 6_222)));
         for nats in Host::NATS {
             let config = json!({
@@ -132,27 +150,17 @@ impl Servers {
 
     fn start_one(&mut self, host: Host) -> io::Result<()> {
         let directory = &self.programs.directory;
-        let mut command;
-        if Host::NATS.contains(&host) {
-            command = Command::new(&self.programs.nats_server);
-            command.arg("--config").arg(directory.join(format!("{host}.json")));
-        } else {
-            command = Command::new(&self.programs.disruptor);
-            command.args(["serve", "--cluster", "--node", &host.to_string()]);
-            command.args(["--bind", &self.address(host, 8_080)]);
-            command.args(["--cluster-bind", &self.address(host, 7_946)]);
-            command.arg("--config").arg(directory.join("disruptor.json"));
-            command.arg("--data").arg(self.data(host));
-            for seed in Host::NODES.into_iter().filter(|seed| *seed != host) {
-                command.args(["--seed", &self.address(seed, 7_946)]);
-            }
-            // List the nats-server on the node's own machine first.
-            let first = Host::NODES.iter().position(|node| *node == host).unwrap_or(0);
-            for index in first..first + 3 {
-                let nats = self.address(Host::NATS[index % 3], 4_222);
-                command.args(["--nats", &format!("nats://{nats}")]);
-            }
+        let is_nats = Host::NATS.contains(&host);
+        let mut command = Command::new(match (is_nats, self.programs.ledger) {
+            (true, _) => &self.programs.nats_server,
+            (false, true) => &self.programs.ledger_program,
+            (false, false) => &self.programs.disruptor,
+        });
+        if !is_nats {
+            command.args(if self.programs.ledger { &[][..] } else { &["serve", "--cluster"] });
+            command.args(["--bind", &self.address(host, 8_080)]).arg("--data").arg(self.data(host));
         }
+        command.arg("--config").arg(directory.join(format!("{host}.json")));
         let log = File::options().create(true).append(true).open(self.log(host))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = match &self.network {
@@ -160,7 +168,7 @@ impl Servers {
             None => command.spawn(),
         };
         self.running.push((host, child?));
-        if Host::NATS.contains(&host) {
+        if is_nats {
             self.wait_for_port(host);
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::chaos::{begin, compare, settle, wait};
+use crate::chaos::{Workload, begin, compare, settle, wait};
 use crate::load::Load;
 use crate::network::{Host, Hosts};
 use crate::servers::Servers;
@@ -17,7 +17,7 @@ const TURN: Duration = Duration::from_secs(2);
 pub(crate) fn run(servers: &mut Servers, new: &Path) -> io::Result<bool> {
     let client = begin(servers, "quorum", "all")?;
     let load = Load::start(servers.access(), 0, Instant::now());
-    settle(&client, &load)?;
+    settle(&client, load.shared())?;
     servers.set_program(new);
     for node in Host::NODES {
         println!("upgrade {node}");
@@ -26,9 +26,9 @@ pub(crate) fn run(servers: &mut Servers, new: &Path) -> io::Result<bool> {
         // Make each node the leader in turn, so that old servers replicate from new servers and vice versa.
         for leader in 0..3 {
             wait("a handover", || client.promote(leader))?;
-            settle(&client, &load)?;
+            settle(&client, load.shared())?;
             thread::sleep(TURN);
         }
     }
-    compare(servers, &client, load, Vec::new(), "the upgrade")
+    compare(servers, &client, Box::new(load), Vec::new(), "the upgrade")
 }

@@ -1,0 +1,204 @@
+//! Clients of the service in `examples/ledger`, and what they check.
+
+pub(crate) mod measure;
+mod model;
+
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::chaos::{Workload, wait};
+use crate::client::Client;
+use crate::load::{Shared, report_leaders};
+use crate::network::Host;
+use crate::servers::Access;
+use model::{ACCOUNTS, Call, Query, Transfer};
+
+/// The name under which the example serves its service.
+pub(crate) const NAME: &str = "ledger";
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The delay before a client retries on the next node.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// How many calls back a client may reach when it repeats a call that was answered.
+const MAX_REPEAT_DISTANCE: usize = 200;
+
+/// How the clients behave.
+#[derive(Clone, Copy)]
+pub(crate) struct Mix {
+    pub(crate) clients: u16,
+    /// The maximum delay between two calls of a client.
+    pub(crate) pause: Duration,
+    /// The node that all clients call first. With `None`, each call goes to a random node, and the clients also
+    /// query balances and repeat old calls.
+    pub(crate) node: Option<usize>,
+}
+
+impl Mix {
+    /// About 60 requests a second, so that a debug build can run next to other work.
+    pub(crate) const CHAOS: Self = Self { clients: 4, pause: Duration::from_millis(200), node: None };
+}
+
+/// What clients have seen.
+#[derive(Default)]
+struct Seen {
+    calls: Vec<Call>,
+    queries: Vec<Query>,
+}
+
+pub(crate) struct Transfers {
+    shared: Arc<Shared>,
+    clients: Vec<JoinHandle<Seen>>,
+}
+
+/// Waits until all three nodes are voters of the ledger, and answer queries.
+pub(crate) fn begin(access: &Access) -> io::Result<Client> {
+    let client = Client::new(access, Duration::from_secs(30));
+    wait("three nodes to serve the ledger", || {
+        (0..3).try_for_each(|node| {
+            let replica = client.replica(node).unwrap_or_default();
+            let has_voters = replica["voters"].as_array().is_some_and(|voters| voters.len() == 3);
+            if has_voters && query(&client, node, 0).is_ok() { Ok(()) } else { Err(replica.to_string()) }
+        })
+    })?;
+    Ok(client)
+}
+
+impl Transfers {
+    pub(crate) fn start(access: &Access, mix: Mix, seed: u64) -> Self {
+        let shared = Arc::new(Shared::default());
+        let start = |client| {
+            let (access, shared) = (access.clone(), Arc::clone(&shared));
+            thread::spawn(move || transfer(&access, &shared, mix, seed << 16 | u64::from(client)))
+        };
+        Self { clients: (0..mix.clients).map(start).collect(), shared }
+    }
+
+    /// Also logs changes of leader and stalls.
+    pub(crate) fn logged(self, access: &Access, start: Instant) -> Self {
+        let (access, shared) = (access.clone(), Arc::clone(&self.shared));
+        thread::spawn(move || report_leaders(&access, &shared, start));
+        self
+    }
+
+    /// Lets each client finish its call. Returns what the clients have seen, and the violations.
+    fn stop(self, client: &Client) -> (Seen, Vec<String>) {
+        self.shared.stop();
+        let mut all = Seen::default();
+        for seen in self.clients.into_iter().map(|client| client.join().expect("no panic")) {
+            all.calls.extend(seen.calls);
+            all.queries.extend(seen.queries);
+        }
+        let mut problems = self.shared.take_wrong();
+        // The model then shows whether all replicas have the same state.
+        let last = all.calls.iter().map(|call| call.sequence).max().unwrap_or(0);
+        for (node, host) in Host::NODES.into_iter().enumerate() {
+            let has_all = wait(&format!("{host} to apply the last call"), || {
+                (0..ACCOUNTS.len()).try_for_each(|account| {
+                    let result = query(client, node, account).map_err(|it| it.unwrap_or_default())?;
+                    all.queries.push(result);
+                    if result.sequence >= last { Ok(()) } else { Err(format!("{result:?}, not {last}")) }
+                })
+            });
+            problems.extend(has_all.err().map(|error| error.to_string()));
+        }
+        problems.extend(model::check(&mut all.calls, &all.queries));
+        (all, problems)
+    }
+}
+
+impl Workload for Transfers {
+    fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    fn check(self: Box<Self>, client: &Client) -> io::Result<(String, Vec<String>)> {
+        let (Seen { calls, queries }, problems) = self.stop(client);
+        let refused = calls.iter().filter(|call| !call.is_booked).count();
+        Ok((format!("{} calls ({refused} refused) and {} queries", calls.len(), queries.len()), problems))
+    }
+}
+
+/// Runs one client. It retries each call until it has the reply, so the model knows every call.
+fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
+    let (mut random, client) = (fastrand::Rng::with_seed(seed), Client::new(access, REQUEST_TIMEOUT));
+    let (mut seen, mut node) = (Seen::default(), mix.node.unwrap_or(0));
+    let key = |number: usize| format!("{seed}-{number}");
+    while !shared.stops() {
+        let from = random.usize(..ACCOUNTS.len());
+        let to = (from + random.usize(1..ACCOUNTS.len())) % ACCOUNTS.len();
+        let transfer = Transfer { from, to, amount: random.i64(1..100) };
+        let Some(new) = call(&client, shared, &mut node, &key(seen.calls.len()), transfer) else { break };
+        seen.calls.push(new);
+        shared.count_acknowledged();
+        if mix.node.is_none() {
+            match query(&client, random.usize(..3), from) {
+                Ok(result) => seen.queries.push(result),
+                Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
+            }
+            if random.u32(..10) == 0 {
+                let number =
+                    random.usize(seen.calls.len().saturating_sub(MAX_REPEAT_DISTANCE)..seen.calls.len());
+                let old = seen.calls[number];
+                let again = call(&client, shared, &mut node, &key(number), old.transfer);
+                if again.is_some_and(|it| (it.sequence, it.is_booked) != (old.sequence, old.is_booked)) {
+                    shared.add_wrong(format!("a retry of {old:?} got another reply: {again:?}"));
+                }
+            }
+            node = random.usize(..3);
+        }
+        thread::sleep(mix.pause.mul_f64(random.f64()));
+    }
+    seen
+}
+
+/// Sends a call to each node in turn until it gets a reply. Returns `None` if the run is abandoned.
+fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer: Transfer) -> Option<Call> {
+    let Transfer { from, to, amount } = transfer;
+    let body = json!({"from": ACCOUNTS[from], "to": ACCOUNTS[to], "amount": amount}).to_string();
+    let begun = Instant::now();
+    while !shared.is_abandoned() {
+        let sent = Instant::now();
+        match request(client, *node, "call", Some(key), &body, |reply| reply["ok"].as_bool()) {
+            Ok((sequence, is_booked)) => {
+                return Some(Call { transfer, begun, sent, answered: Instant::now(), sequence, is_booked });
+            }
+            Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
+        }
+        *node = (*node + 1) % 3;
+        thread::sleep(RETRY_DELAY);
+    }
+    None
+}
+
+fn query(client: &Client, node: usize, account: usize) -> Result<Query, Option<String>> {
+    let body = json!({"account": ACCOUNTS[account]}).to_string();
+    let (sequence, balance) = request(client, node, "query", None, &body, |reply| reply["balance"].as_i64())?;
+    Ok(Query { account, sequence, balance })
+}
+
+/// Returns the sequence and the reply of one request. The error has a text if no client should get this
+/// response.
+fn request<T>(
+    client: &Client,
+    node: usize,
+    route: &str,
+    key: Option<&str>,
+    body: &str,
+    read: impl FnOnce(&Value) -> Option<T>,
+) -> Result<(i64, T), Option<String>> {
+    let mut response =
+        client.post(node, &format!("{}/{route}", client.path()), key, body).map_err(|_| None)?;
+    let (status, text) = (response.status(), response.body_mut().read_to_string().map_err(|_| None)?);
+    if matches!(status.as_u16(), 502..=504) {
+        return Err(None);
+    }
+    let value: Value = serde_json::from_str(&text).unwrap_or_default();
+    let result = value["sequence"].as_i64().zip(read(&value["reply"])).filter(|_| status.is_success());
+    result.ok_or_else(|| Some(format!("{} responds to a {route} with {status}: {text}", Host::NODES[node])))
+}
