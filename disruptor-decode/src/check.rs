@@ -39,7 +39,8 @@ pub fn is_value(text: &[u8]) -> bool {
 
 /// Returns the ranges of the elements, if the input is a JSON array whose values are within the depth limit.
 /// The input must be UTF-8, which isn't checked here.
-pub(crate) fn find_elements(text: &[u8]) -> Option<Vec<Range<usize>>> {
+/// The search stops as soon as it has found more than `max_elements`.
+pub(crate) fn find_elements(text: &[u8], max_elements: usize) -> Option<Vec<Range<usize>>> {
     let mut at = skip_space(text, 0);
     if *text.get(at)? != b'[' {
         return None;
@@ -51,7 +52,8 @@ pub(crate) fn find_elements(text: &[u8]) -> Option<Vec<Range<usize>>> {
         ranges.push(begin..end);
         at = skip_space(text, end);
         match *text.get(at)? {
-            b',' => {}
+            b',' if ranges.len() <= max_elements => {}
+            b',' => return Some(ranges),
             b']' => return (skip_space(text, at + 1) == text.len()).then_some(ranges),
             _ => return None,
         }
@@ -232,7 +234,8 @@ mod tests {
         assert_eq!(is_value(text.as_bytes()), serde_json::from_str::<IgnoredAny>(text).is_ok(), "{text:?}");
         let elements = serde_json::from_str::<Vec<&RawValue>>(text).ok().filter(|all| !all.is_empty());
         assert_eq!(
-            find_elements(text.as_bytes()).map(|all| all.into_iter().map(|it| &text[it]).collect::<Vec<_>>()),
+            find_elements(text.as_bytes(), usize::MAX)
+                .map(|all| all.into_iter().map(|it| &text[it]).collect::<Vec<_>>()),
             elements.map(|all| all.into_iter().map(RawValue::get).collect::<Vec<_>>()),
             "{text:?}"
         );

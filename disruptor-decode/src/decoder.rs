@@ -87,6 +87,12 @@ impl Decoder {
         }
     }
 
+    /// Returns the number of bytes that were pushed and aren't decoded yet.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.text.len()
+    }
+
     /// Whether no partial event is buffered.
     #[must_use]
     pub fn is_settled(&self) -> bool {
@@ -238,11 +244,25 @@ impl Iterator for Decoder {
             };
             self.text.advance(step.consumed);
             self.is_starved = step.error.is_none() && !step.is_full;
+            if self.is_starved && self.text.len() < step.consumed {
+                // A short remainder would keep the whole buffer allocated while the sender is silent.
+                self.text = Bytes::copy_from_slice(&self.text);
+            }
             self.error = step.error;
             if let Some(events) = step.events {
                 return Some(Ok(events));
             }
         }
+    }
+}
+
+impl Options {
+    /// Lowers the size limit of rows, so that [`decode`] turns CSV into at most about this many bytes of JSON.
+    /// Returns false if the limit was already that low.
+    pub fn limit_json_bytes(&mut self, bytes: usize) -> bool {
+        let is_lower = bytes / BATCH_FACTOR < self.max_event_bytes;
+        self.max_event_bytes = self.max_event_bytes.min(bytes / BATCH_FACTOR);
+        is_lower
     }
 }
 

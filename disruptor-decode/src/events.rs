@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::charset::Charset;
 use crate::check::{find_elements, is_value};
-use crate::error::{Error, Location, utf8};
+use crate::error::{Error, ErrorKind, Location, utf8};
 
 /// Events that share one buffer.
 #[derive(Debug)]
@@ -49,6 +49,21 @@ impl Events {
     /// # Errors
     /// Returns the first [`Error`] in the request.
     pub fn find(body: Bytes, takes_text: bool) -> Result<Self, Error> {
+        Self::find_at_most(body, takes_text, usize::MAX)
+    }
+
+    /// Like [`find`](Self::find), but limits the number of events. The index of a very short event is larger
+    /// than the event itself.
+    ///
+    /// # Errors
+    /// Fails like [`find`](Self::find), or with [`ErrorKind::TooLarge`] if there are more than `max_events`.
+    pub fn find_at_most(body: Bytes, takes_text: bool, max_events: usize) -> Result<Self, Error> {
+        let check_count = |count: usize| {
+            if count <= max_events {
+                return Ok(());
+            }
+            Err(Error::new(ErrorKind::TooLarge, format!("there are more than {max_events} events")))
+        };
         let (text, error) = Charset::default().convert(body, true);
         error.map_or(Ok(()), Err)?;
         let start = Location::default();
@@ -68,11 +83,12 @@ impl Events {
             return Ok(Self::new(text, ranges, true));
         }
         // Larger requests usually contain an array.
-        if let Some(ranges) = find_elements(json.as_bytes()) {
+        if let Some(ranges) = find_elements(json.as_bytes(), max_events) {
+            check_count(ranges.len())?;
             return Ok(Self::json(text, ranges));
         }
-        let mut ranges = match find_values(json) {
-            Ok(ranges) => ranges,
+        let mut ranges = match find_values(json, max_events) {
+            Ok(ranges) => check_count(ranges.len()).map(|()| ranges)?,
             Err(_) if takes_text && !event.starts_with(['{', '[', '"']) => {
                 let hint = "this isn't JSON, so the event is stored as text";
                 return Ok(Self { hint: Some(hint), ..Self::one(text) });
@@ -85,6 +101,9 @@ impl Events {
             return Err(Error::no_event());
         }
         if ranges.len() == 1 && event.starts_with('[') {
+            // This pass only counts the elements, which takes no memory.
+            let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map_or(0, |elements| elements.len());
+            check_count(count)?;
             let elements: Vec<&RawValue> =
                 serde_json::from_str(json).map_err(|error| Error::not_json(&error, start))?;
             ranges = elements.iter().map(|element| range_of(element.get())).collect();
@@ -107,6 +126,13 @@ impl Events {
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.len()
+    }
+
+    /// Returns the size of the events' text and of their index.
+    #[inline]
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.text.len() + self.ranges.capacity() * size_of::<Range<usize>>()
     }
 
     /// Whether there are no events.
@@ -164,13 +190,13 @@ impl<'a> Part<'a> {
     }
 }
 
-/// Returns the ranges of all JSON values in a text.
-fn find_values(text: &str) -> serde_json::Result<Vec<Range<usize>>> {
+/// Returns the ranges of all JSON values in a text. The search stops once there are more than `max_values`.
+fn find_values(text: &str, max_values: usize) -> serde_json::Result<Vec<Range<usize>>> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let mut ranges = Vec::new();
     loop {
         let after_last = values.byte_offset();
-        match values.next() {
+        match values.next().filter(|_| ranges.len() <= max_values) {
             None => return Ok(ranges),
             Some(value) => value?,
         };

@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use disruptor_engine::memory::Budget;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::clients::{Client, Clients};
 use crate::cluster::Cluster;
@@ -22,6 +22,8 @@ pub(crate) struct App {
     pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) memory: Budget,
+    /// Limits how many readers run filters at the same time, because each of them blocks a thread.
+    pub(crate) filtering: Arc<Semaphore>,
     /// For requests that are forwarded to other servers.
     pub(crate) connections: Connections,
     settings: RwLock<Arc<Settings>>,
@@ -55,6 +57,9 @@ impl App {
         logs: bool,
     ) -> Self {
         Self {
+            filtering: Arc::new(Semaphore::new(
+                2 * std::thread::available_parallelism().map_or(1, usize::from),
+            )),
             memory: pipelines.kinds().memory().clone(),
             pipelines,
             cluster,

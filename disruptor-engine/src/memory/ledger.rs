@@ -54,6 +54,10 @@ const USES: [(Use, &str, usize); 12] = [
 /// Otherwise requests could fill the budget while they wait for a stage that waits for memory.
 const GUARANTEE_DIVISOR: usize = 32;
 
+/// A release stops looking for waiters of a purpose after this many that don't fit. Otherwise the time to serve
+/// thousands of waiting readers would grow with the square of their number.
+const MAX_SKIPPED_WAITERS: usize = 64;
+
 impl Use {
     /// Returns the name that metrics use.
     #[must_use]
@@ -171,7 +175,7 @@ impl Ledger {
 
     pub(super) fn apply(&mut self, resize: Resize) {
         self.count(resize);
-        if resize.to < resize.from {
+        if resize.to < resize.from && self.waiters.iter().any(|waiters| !waiters.is_empty()) {
             self.grant_waiters();
         }
     }
@@ -193,19 +197,18 @@ impl Ledger {
     /// because it may be waiting only for its own pipeline's memory.
     fn grant_waiters(&mut self) {
         for index in 0..USES.len() {
-            if self.waiters[index].is_empty() {
-                continue;
-            }
-            let mut waiters = std::mem::take(&mut self.waiters[index]);
-            waiters.retain(|_, (resize, waker)| {
-                let has_room = self.has_room(*resize);
-                if has_room {
-                    self.count(*resize);
-                    self.granted.push(waker.clone());
+            let (mut from, mut skipped) = (0, 0);
+            while skipped < MAX_SKIPPED_WAITERS
+                && let Some((&ticket, &(resize, _))) = self.waiters[index].range(from..).next()
+            {
+                from = ticket + 1;
+                if self.has_room(resize) {
+                    self.count(resize);
+                    self.granted.extend(self.waiters[index].remove(&ticket).map(|(_, waker)| waker));
+                } else {
+                    skipped += 1;
                 }
-                !has_room
-            });
-            self.waiters[index] = waiters;
+            }
         }
     }
 

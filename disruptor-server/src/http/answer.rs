@@ -9,7 +9,7 @@ use axum::http::Request;
 use axum::response::{IntoResponse, Response};
 
 use super::forward::{self, Caller, Detour};
-use super::{Shared, guard};
+use super::{Shared, body, guard};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
@@ -20,7 +20,7 @@ pub(super) async fn answer<B, F>(
     client: &Client,
     request: Request<B>,
     started: Instant,
-    route: impl FnOnce(Request<B>) -> F,
+    route: impl FnOnce(Request<B>, Caller) -> F,
 ) -> Response
 where
     B: Into<Body>,
@@ -39,10 +39,14 @@ where
                 Some(Detour::Respond(response)) => response,
                 Some(Detour::Forward(leader)) => {
                     // Box this future, so that the futures of all other requests stay small.
-                    let forwarded = Box::pin(leader.forward(app, caller, request.map(Into::into)));
+                    let forwarded = Box::pin(async {
+                        let (head, body) = request.into_parts();
+                        let body = body::reserve_forwarded(app, caller, body.into())?;
+                        leader.forward(app, caller, Request::from_parts(head, body)).await
+                    });
                     forwarded.await.unwrap_or_else(IntoResponse::into_response)
                 }
-                None => route(request).await,
+                None => route(request, caller).await,
             }
         }
     };

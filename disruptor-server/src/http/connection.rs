@@ -4,12 +4,20 @@ use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
+use disruptor_engine::memory::{Account, Reservation, Use};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, BufReader, ReadBuf, Take};
 use tokio::sync::oneshot;
 
+use super::socket::Socket;
 use crate::util::lock;
+
+/// The size of hyper's first read buffer. Hyper doubles the buffer whenever a read fills it.
+const FIRST_BUFFER_BYTES: usize = 8 << 10;
+
+/// The read buffer stops growing at this size.
+const MAX_BUFFER_BYTES: usize = 512 << 10;
 
 /// The connection of a request. While any clone exists, the connection counts as open and a shutdown waits
 /// for it. This matters because a WebSocket outlives its request.
@@ -18,15 +26,20 @@ pub(super) struct Connection(Arc<State>);
 
 #[derive(Debug)]
 struct State {
+    socket: Socket,
     ends_when_closed: AtomicBool,
     _is_open: oneshot::Sender<()>,
 }
 
 impl Connection {
     /// Returns a connection, and a receiver that completes when the connection's last clone is dropped.
-    pub(super) fn new() -> (Self, oneshot::Receiver<()>) {
+    pub(super) fn new(socket: Socket) -> (Self, oneshot::Receiver<()>) {
         let (is_open, ended) = oneshot::channel();
-        (Self(Arc::new(State { ends_when_closed: AtomicBool::new(false), _is_open: is_open })), ended)
+        (Self(Arc::new(State { socket, ends_when_closed: AtomicBool::new(false), _is_open: is_open })), ended)
+    }
+
+    pub(super) fn socket(&self) -> &Socket {
+        &self.0.socket
     }
 
     /// Ends the current response when the client closes its sending side. Other responses are sent to
@@ -50,17 +63,66 @@ impl Connection {
     ) -> bool {
         // Relaxed: as above.
         self.0.ends_when_closed.load(Ordering::Relaxed)
-            && matches!(Pin::new(&mut *lock(&input.0)).poll_fill_buf(context), Poll::Ready(Ok([]) | Err(_)))
+            && matches!(
+                Pin::new(&mut lock(&input.0).reader).poll_fill_buf(context),
+                Poll::Ready(Ok([]) | Err(_))
+            )
     }
 }
 
 /// The receiving side of a connection. It can be checked for EOF while hyper owns a clone.
-pub(super) struct Input<R>(Arc<Mutex<BufReader<R>>>);
+pub(super) struct Input<R>(Arc<Mutex<Metered<R>>>);
+
+/// Keeps hyper's read buffer within the memory budget.
+struct Metered<R> {
+    /// Never fills hyper's buffer, unless `buffer` covers the next larger buffer.
+    reader: BufReader<Take<R>>,
+    buffer: Reservation,
+    /// The number of bytes of an incomplete request head, or `None` while a request is being served.
+    head_bytes: Option<usize>,
+    head: Reservation,
+}
+
+impl<R: AsyncRead> Metered<R> {
+    fn max_read_bytes(&self) -> usize {
+        self.buffer.bytes().max(FIRST_BUFFER_BYTES) - 1
+    }
+
+    /// Reserves memory after a read of this many bytes.
+    fn count(&mut self, bytes: usize) -> io::Result<()> {
+        let max_bytes = self.max_read_bytes();
+        if bytes == max_bytes {
+            // If the budget has no room, the connection continues with small reads.
+            let _ = self.buffer.try_resize((4 * (max_bytes + 1)).min(MAX_BUFFER_BYTES));
+        }
+        let max_bytes = self.max_read_bytes();
+        self.reader.get_mut().set_limit(max_bytes as u64);
+        let Some(head_bytes) = &mut self.head_bytes else { return Ok(()) };
+        // The previous reads didn't complete the head, so hyper has had to keep them.
+        let kept = std::mem::replace(head_bytes, *head_bytes + bytes);
+        if kept >= 2 * FIRST_BUFFER_BYTES && !self.head.try_resize(2 * kept) {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        Ok(())
+    }
+}
 
 impl<R: AsyncRead> Input<R> {
-    pub(super) fn new(reader: R) -> Self {
-        // Detecting EOF needs only a one-byte buffer, and larger reads bypass the buffer.
-        Self(Arc::new(Mutex::new(BufReader::with_capacity(1, reader))))
+    pub(super) fn new(reader: R, account: &Account) -> Self {
+        Self(Arc::new(Mutex::new(Metered {
+            // Detecting EOF needs only a one-byte buffer, and larger reads bypass the buffer.
+            reader: BufReader::with_capacity(1, reader.take(FIRST_BUFFER_BYTES as u64 - 1)),
+            buffer: account.empty(Use::Buffers),
+            head_bytes: Some(0),
+            head: account.empty(Use::SmallRequests),
+        })))
+    }
+
+    /// Sets whether the next bytes are the head of a request. The memory of a body is counted by its handler.
+    pub(super) fn expect_head(&self, is_head: bool) {
+        let mut metered = lock(&self.0);
+        metered.head_bytes = is_head.then_some(0);
+        metered.head.resize(0);
     }
 }
 
@@ -76,6 +138,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for Input<R> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut *lock(&self.0)).poll_read(context, into)
+        let (mut metered, before) = (lock(&self.0), into.filled().len());
+        ready!(Pin::new(&mut metered.reader).poll_read(context, into))?;
+        Poll::Ready(metered.count(into.filled().len() - before))
     }
 }

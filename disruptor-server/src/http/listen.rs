@@ -11,9 +11,11 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::{Body, Bytes};
-use axum::http::{Method, Request};
+use axum::body::{Body, Bytes, HttpBody};
+use axum::http::{Method, Request, StatusCode};
+use axum::response::Response;
 use disruptor_api::Code;
+use disruptor_engine::memory::Use;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -29,15 +31,28 @@ use super::answer::answer;
 use super::connection::{Connection, Input};
 use super::forward::Caller;
 use super::problem::Failure;
-use super::{Shared, cors, guard, quick};
+use super::socket::Socket;
+use super::{Shared, body, cors, guard, quick};
 use crate::clients::Client;
 use crate::tls::Acceptor;
 
 /// The timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a refused connection stays open.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// How long a reader has to receive its last events when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The memory of a connection: its task, the first buffers of hyper or of a WebSocket, and a small request.
+pub(super) const CONNECTION_BYTES: usize = 26 << 10;
+
+/// The additional memory of a TLS session.
+const TLS_BYTES: usize = 24 << 10;
+
+/// The maximum size of a request's line and headers.
+const MAX_HEAD_BYTES: usize = 64 << 10;
 
 /// Accepts connections until the server stops, and then waits until all connections have closed.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
@@ -53,10 +68,25 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
             Ok((stream, peer)) => {
                 if connections.len() >= app.settings().limits.connections {
                     app.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-                    refuse(stream);
+                    refuse(
+                        stream,
+                        &Failure::later("the server has too many connections").code(Code::RateLimited),
+                    );
                     continue;
                 }
-                connections.spawn(connect(stream, peer, Arc::clone(&app), router.clone()));
+                let acceptor = app.acceptor();
+                let bytes =
+                    CONNECTION_BYTES + if matches!(acceptor, Acceptor::Plain) { 0 } else { TLS_BYTES };
+                let Some(reservation) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes)
+                else {
+                    refuse(
+                        stream,
+                        &body::refuse(&app, "the server has no memory for another connection now"),
+                    );
+                    continue;
+                };
+                let served = connect(stream, peer, acceptor, Arc::clone(&app), router.clone());
+                connections.spawn(served.map(move |()| drop(reservation)));
             }
             // The client has disconnected, or this process has too many open files. Both errors are
             // transient.
@@ -67,10 +97,10 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Responds that there are too many connections, if that can be written without blocking.
-fn refuse(mut stream: TcpStream) {
+/// Responds with the reason why a connection is refused.
+fn refuse(mut stream: TcpStream, failure: &Failure) {
+    let body = failure.to_line();
     tokio::spawn(async move {
-        let body = Failure::later("the server has too many connections").code(Code::RateLimited).to_line();
         // The request isn't read, so its origin is unknown. This response is harmless, so pages of any origin
         // may read it.
         let response = format!(
@@ -79,29 +109,43 @@ fn refuse(mut stream: TcpStream) {
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let _ = tokio::time::timeout(Duration::from_secs(1), stream.write_all(response.as_bytes())).await;
+        let respond = async {
+            stream.write_all(response.as_bytes()).await?;
+            stream.shutdown().await?;
+            // Closing a socket with an unread request resets the connection, and the client may then miss the
+            // response.
+            while stream.read(&mut [0; 512]).await? > 0 {}
+            Ok::<_, std::io::Error>(())
+        };
+        let _ = tokio::time::timeout(REFUSAL_TIMEOUT, respond).await;
     });
 }
 
-async fn connect(stream: TcpStream, peer: SocketAddr, app: Shared, router: Router) {
+async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: Shared, router: Router) {
     // Send small responses immediately. Nagle's algorithm would delay some of them by 40 ms.
     let _ = stream.set_nodelay(true);
     // TCP keepalive detects a reader that has vanished, even while nothing is sent.
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20));
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
-    match app.acceptor() {
-        Acceptor::Plain => talk(stream, peer, app, router).await,
+    let socket = Socket::new(stream);
+    match acceptor {
+        Acceptor::Plain => talk(socket.clone(), socket, peer, app, router).await,
         Acceptor::Tls(tls) => {
-            if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-                talk(stream, peer, app, router).await;
-            }
+            let secure = async {
+                let accept = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket.clone()));
+                if let Ok(Ok(stream)) = accept.await {
+                    talk(Box::new(stream), socket, peer, app, router).await;
+                }
+            };
+            // Box this future, so that the task of a plain connection stays small.
+            Box::pin(secure).await;
         }
     }
 }
 
-/// Answers the requests of a connection.
-async fn talk<S>(mut stream: S, peer: SocketAddr, app: Shared, router: Router)
+/// Answers the requests of a connection. `stream` reads and writes through `socket`.
+async fn talk<S>(mut stream: S, socket: Socket, peer: SocketAddr, app: Shared, router: Router)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -112,8 +156,9 @@ where
     let mut stopped = pin!(stops.wait_for(|stops| *stops));
     poll_fn(|context| Poll::Ready(_ = stopped.as_mut().poll(context))).await;
 
-    let Some(begun) = quick::serve(&mut stream, &app, &client).await else { return };
-    let (connection, ended) = Connection::new();
+    // The future of the fast path is boxed, so that its memory is freed for connections that leave it.
+    let Some(begun) = Box::pin(quick::serve(&mut stream, &app, &client)).await else { return };
+    let (connection, ended) = Connection::new(socket);
     serve_with_hyper(begun, stream, &app, &client, router, connection).await;
     // A WebSocket may still be open. It closes itself when the server stops.
     let _ = ended.await;
@@ -131,12 +176,12 @@ async fn serve_with_hyper<S>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (rest, writer) = tokio::io::split(stream);
-    let input = Input::new(Cursor::new(begun).chain(rest));
+    let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
     let service = TowerToHyperService::new(router);
     let reads = AtomicBool::new(false);
-    let route = |mut request: Request<Body>| {
-        request.extensions_mut().insert(Caller(client.address));
+    let route = |mut request: Request<Body>, caller: Caller| {
+        request.extensions_mut().insert(caller);
         request.extensions_mut().insert(connection.clone());
         service.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
@@ -145,6 +190,7 @@ async fn serve_with_hyper<S>(
         // Relaxed: only this connection's task uses it.
         reads.store(*request.method() == Method::GET, Ordering::Relaxed);
         connection.begin_request();
+        input.expect_head(false);
         let request = request.map(Body::new);
         let response = if guard::has_allowed_origin(app, request.headers()) {
             // Box this future, so that the futures of all other requests stay small.
@@ -152,10 +198,16 @@ async fn serve_with_hyper<S>(
         } else {
             respond(request).right_future()
         };
-        response.map(Ok::<_, Infallible>)
+        response.map(|response: Response| {
+            // While a response is streamed, the client may still be sending its body or WebSocket messages.
+            let is_complete = response.body().size_hint().exact().is_some();
+            input.expect_head(is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS);
+            Ok::<_, Infallible>(response)
+        })
     });
     let mut http = http1::Builder::new();
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
+    http.max_header_size(MAX_HEAD_BYTES);
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), answer).with_upgrades());
     let has_ended = poll_fn(|context| {
         // A broken connection isn't logged, because it affects only the client, and the client sees the error

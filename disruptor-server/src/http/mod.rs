@@ -2,6 +2,7 @@
 
 mod agents;
 mod answer;
+mod body;
 mod change;
 mod cluster;
 mod connection;
@@ -18,6 +19,7 @@ mod problem;
 mod publish;
 mod quick;
 mod read;
+mod socket;
 mod watch;
 
 use std::sync::Arc;
@@ -283,18 +285,21 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The whole body of a request, up to axum's limit of 2 MiB.
+/// The whole body of a request that has no events, such as a definition.
 struct Payload(Bytes);
 
-impl<S: Send + Sync> FromRequest<S> for Payload {
+const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
+
+impl FromRequest<Shared> for Payload {
     type Rejection = Failure;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
-        let body = Bytes::from_request(request, state).await;
-        body.map(Self).map_err(|error| match error.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => Failure::new(error.status(), "the request exceeds 2 MiB"),
-            status => Failure::new(status, error.body_text()),
-        })
+    async fn from_request(request: Request, app: &Shared) -> Result<Self, Failure> {
+        let caller = *request.extensions().get().expect("the connection has added the caller");
+        let mut memory = body::BodyMemory::new(app, "", caller);
+        let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
+        let body =
+            body.ok_or_else(|| Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
+        Ok(Self(memory.attach_to(body)))
     }
 }
 

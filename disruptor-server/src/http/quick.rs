@@ -15,15 +15,16 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, BytesMut};
+use disruptor_engine::memory::Use;
 use http_body_util::BodyExt;
 use httparse::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Shared;
 use super::answer::answer;
+use super::forward::Caller;
 use super::headers::accepts;
 use super::publish::{self, PublishQuery};
-use crate::app::App;
 use crate::clients::Client;
 
 /// The maximum size of a request on the fast path, including its head.
@@ -45,12 +46,21 @@ where
     let mut last_request = Instant::now();
     let mut timer = pin!(tokio::time::sleep(pause));
     let (mut read, mut written) = (BytesMut::new(), Vec::new());
-    let mut date = Date::default();
+    let (mut date, mut enlarged) = (Date::default(), None);
     loop {
         let request = match take_request(&mut read) {
             Ok(Some(request)) => request,
-            Err(Unusual) => return Some(read.freeze()),
+            // The copy is usually much smaller than the buffer, and hyper's connection keeps it.
+            Err(Unusual) => return Some(Bytes::copy_from_slice(&read)),
             Ok(None) => {
+                if read.len() >= READ_BYTES && enlarged.is_none() {
+                    enlarged =
+                        app.memory.client(client.address).try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
+                    if enlarged.is_none() {
+                        // Without a larger buffer, the request must wait for memory like any large request.
+                        return Some(Bytes::copy_from_slice(&read));
+                    }
+                }
                 read.reserve(READ_BYTES);
                 let mut reading = pin!(stream.read_buf(&mut read));
                 let bytes = poll_fn(|context| {
@@ -75,7 +85,9 @@ where
             }
         };
         last_request = Instant::now();
-        let response = answer(app, client, request, last_request, |request| publish_request(app, request));
+        let response = answer(app, client, request, last_request, |request, caller| {
+            publish_request(app, caller, request)
+        });
         let response = response.await;
         let ends = app.is_stopping();
         written.clear();
@@ -88,10 +100,11 @@ where
     }
 }
 
-async fn publish_request(app: &App, request: Request<Bytes>) -> Response {
+async fn publish_request(app: &Shared, caller: Caller, request: Request<Bytes>) -> Response {
     let (parts, body) = request.into_parts();
     let pipeline = publish::find_pipeline(parts.uri.path()).unwrap_or_default();
-    let published = publish::publish_to(app, pipeline, PublishQuery::default(), &parts.headers, body.into());
+    let published =
+        publish::publish_to(app, pipeline, caller, PublishQuery::default(), &parts.headers, body.into());
     published.await.unwrap_or_else(IntoResponse::into_response)
 }
 

@@ -78,13 +78,16 @@ impl Hosted {
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        let mut deadline = None;
+        let (mut deadline, mut retried) = (None, None::<Instant>);
         loop {
             match self.try_publish(key, messages.clone()) {
                 Err(PublishError::Full)
                     if Instant::now() < *deadline.get_or_insert_with(|| Instant::now() + FULL_TIMEOUT) =>
                 {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    // Each attempt encodes the events again, so a large request retries less often.
+                    let spent = retried.map_or(Duration::ZERO, |retried| retried.elapsed());
+                    tokio::time::sleep(POLL_INTERVAL.max(4 * spent)).await;
+                    retried = Some(Instant::now());
                 }
                 published => return published,
             }

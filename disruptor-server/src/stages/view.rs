@@ -129,6 +129,17 @@ impl Reader {
         self.consumer.next_sequence()
     }
 
+    /// Returns the size of the reader's buffers.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.consumer.held_bytes() + self.view.data.capacity() + self.view.spare.capacity()
+    }
+
+    /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
+    pub(crate) fn release_memory(&mut self, repeats: bool) {
+        (self.view.data, self.view.spare) = Default::default();
+        if repeats { self.consumer.release_and_repeat() } else { self.consumer.release_memory() }
+    }
+
     /// As [`Consumer::wait_async`].
     ///
     /// # Errors

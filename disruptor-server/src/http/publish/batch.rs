@@ -1,5 +1,6 @@
 //! The batch route, which accepts the same requests as the events route.
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -7,6 +8,7 @@ use axum::response::Response;
 use disruptor_api::Published;
 
 use super::{OtherResponses, PublishHeaders, PublishQuery, publish_to};
+use crate::http::forward::Caller;
 use crate::http::problem::Failure;
 use crate::http::{Path, Query, Shared};
 
@@ -35,8 +37,9 @@ pub(in crate::http) async fn publish_batch(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<PublishQuery>,
+    Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    publish_to(&app, &pipeline, query, &headers, body).await
+    publish_to(&app, &pipeline, caller, query, &headers, body).await
 }

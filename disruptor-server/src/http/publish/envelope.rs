@@ -116,6 +116,13 @@ impl Envelope {
         self.key.is_some()
     }
 
+    /// Returns the number of bytes that the request's fields add to this many stored events.
+    pub(super) fn field_bytes(&self, events: usize) -> usize {
+        let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
+        let id = self.key.as_ref().map_or(0, |key| key.key.len());
+        events * [key, kind, correlation, causation].into_iter().flatten().fold(id, |sum, it| sum + it.len())
+    }
+
     /// Claims the idempotency key, if there is one.
     pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
         Some(hosted.claim(&self.key.as_ref()?.key).await)

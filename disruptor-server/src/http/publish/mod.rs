@@ -1,13 +1,15 @@
 //! Publishing.
 
 mod batch;
+mod decode;
 mod envelope;
 mod several;
 mod stream;
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::Extension;
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
@@ -18,13 +20,14 @@ use disruptor_engine::{Outcome, Receipt};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::body::read_all;
+use super::forward::Caller;
 use super::headers::{DRY_RUN, accepts};
 use super::problem::{Failure, OtherResponses, json};
 use super::{Path, Query, Shared, find};
-use crate::app::App;
 use crate::pipeline::Turn;
 use crate::pipelines::{Claim, Hosted};
-use crate::settings::Limits;
+use decode::{Layout, decode};
 use envelope::{Envelope, Sent};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
@@ -237,10 +240,11 @@ pub(super) async fn publish(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<PublishQuery>,
+    Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    publish_to(&app, &pipeline, query, &headers, body).await
+    publish_to(&app, &pipeline, caller, query, &headers, body).await
 }
 
 /// Returns the pipeline name from the target of a publish request, or `None` if the target isn't in the plain
@@ -253,8 +257,9 @@ pub(super) fn find_pipeline(target: &str) -> Option<&str> {
 
 /// Publishes the events in a request's body.
 pub(super) async fn publish_to(
-    app: &App,
+    app: &Shared,
     pipeline: &str,
+    caller: Caller,
     query: PublishQuery,
     headers: &HeaderMap,
     body: Body,
@@ -265,18 +270,20 @@ pub(super) async fn publish_to(
     let envelope = Envelope::new(query, headers)?;
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
     if media == Media::Lines && table.is_none() && envelope.query.until.is_none() && !is_dry_run {
-        return stream::publish_lines(hosted, envelope, body, app.stops(), accepts(headers, "ndjson")).await;
+        let lines = stream::publish_lines(app, hosted, caller, envelope, body, accepts(headers, "ndjson"));
+        // Box this future, so that the futures of all small requests stay small.
+        return Box::pin(lines).await;
     }
-    let limits = &app.settings().limits;
-    let body = read_all(body, limits).await?;
-    let events = match (table, media) {
-        (Some(table), _) => disruptor_decode::decode(body, table)?,
-        (None, Media::Bytes) => Events::one(body),
-        (None, Media::Lines) if !body.trim_ascii().is_empty() => {
-            disruptor_decode::decode(body, Options::new(Format::Ndjson))?
-        }
-        (None, media) => Events::find(body, media == Media::Unknown)?,
+    let (body, mut memory) = read_all(app, pipeline, caller, body).await?;
+    let layout = match (table, media) {
+        (Some(table), _) => Layout::Table(table),
+        (None, Media::Bytes) => Layout::Bytes,
+        (None, Media::Lines) if !body.trim_ascii().is_empty() => Layout::Lines,
+        (None, media) => Layout::Json { takes_text: media == Media::Unknown },
     };
+    let events = decode(body, &layout, &mut memory).await?;
+    let field_bytes = envelope.field_bytes(events.len().min(hosted.pipeline.stream().ring_size()));
+    memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         return envelope.check(&hosted, &events, 0).map(|()| StatusCode::NO_CONTENT.into_response());
     }
@@ -358,33 +365,4 @@ pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), Failure> {
     let help = format!("choose from `{}`", names.join("`, `"));
     let detail = format!("the pipeline has no stage `{}`", stage.escape_debug());
     Err(Failure::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
-}
-
-/// Reads a whole request.
-async fn read_all(mut body: Body, limits: &Limits) -> Result<Bytes, Failure> {
-    let check = |bytes: u64| {
-        if bytes <= limits.request.0 {
-            return Ok(());
-        }
-        let detail = format!("the request has more than {} bytes", limits.request.0);
-        let help = "send a line for each event as application/x-ndjson, which has no limit";
-        Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help))
-    };
-    // Many clients send the whole body before they read the response, so reject the request early only if the
-    // body is far over the limit.
-    check(body.size_hint().lower() / 2)?;
-    let (mut first, mut whole) = (Bytes::new(), Vec::new());
-    while let Some(part) = stream::next_part(&mut body, limits.pause.0).await? {
-        check((first.len().max(whole.len()) + part.len()) as u64)?;
-        // Most bodies arrive in one chunk, which isn't copied.
-        if first.is_empty() {
-            first = part;
-        } else {
-            if whole.is_empty() {
-                whole.extend_from_slice(&first);
-            }
-            whole.extend_from_slice(&part);
-        }
-    }
-    Ok(if whole.is_empty() { first } else { whole.into() })
 }

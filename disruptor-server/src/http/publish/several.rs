@@ -11,15 +11,17 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, Refusal};
-use disruptor_decode::Events;
 use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{Envelope, PublishHeaders, PublishQuery, read_all, store};
+use super::{Envelope, Layout, PublishHeaders, PublishQuery, decode, read_all, store};
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::DRY_RUN;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Shared, find};
+
+/// The maximum number of pipelines in one request.
+const MAX_PIPELINES: usize = 100_000;
 
 /// Publish events to several pipelines
 ///
@@ -51,8 +53,7 @@ pub(in crate::http) async fn publish_to_several(
     body: Body,
 ) -> Result<Response, Failure> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
-    let limits = &app.settings().limits;
-    let body = read_all(body, limits).await?;
+    let (body, mut memory) = read_all(&app, "", caller, body).await?;
     let mut json_text = serde_json::Deserializer::from_slice(&body);
     let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
     let all = all.map_err(|error| {
@@ -68,7 +69,7 @@ pub(in crate::http) async fn publish_to_several(
             return Err(Failure::bad_request(detail).help("put them in brackets"));
         }
         let text = body.slice_ref(events.get().as_bytes());
-        let events = Events::find(text.clone(), false)?;
+        let events = decode(text.clone(), &Layout::Json { takes_text: false }, &mut memory).await?;
         elsewhere.extend(leader.map(|leader| (pipeline.clone(), leader, text)));
         here.extend(hosted.map(|hosted| (pipeline, hosted, events)));
     }
@@ -120,6 +121,9 @@ impl<'a> Visitor<'a> for ByPipeline {
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut all = BTreeMap::new();
         while let Some((name, events)) = map.next_entry::<String, _>()? {
+            if all.len() == MAX_PIPELINES {
+                return Err(A::Error::custom(format_args!("it names more than {MAX_PIPELINES} pipelines")));
+            }
             if all.insert(name.clone(), events).is_some() {
                 return Err(A::Error::custom(format_args!("`{}` is named twice", name.escape_debug())));
             }

@@ -4,18 +4,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use disruptor_decode::{Decoder, Error, Events, Format, Options};
 use disruptor_engine::Next;
-use futures_util::FutureExt;
 use futures_util::future::{Either, select};
-use http_body_util::BodyExt;
 use tokio::sync::{mpsc, watch};
 
 use super::{Envelope, Progress, Sent, committed};
+use crate::http::Shared;
+use crate::http::body::{BodyMemory, COPIES};
+use crate::http::forward::Caller;
 use crate::http::headers::UNBUFFERED;
 use crate::http::problem::{Failure, json};
 use crate::pipelines::Hosted;
@@ -38,17 +39,20 @@ type State = (Progress, Option<Result<(), Failure>>);
 /// Publishes all lines. If `acknowledges` is set, the response streams a line whenever events become durable.
 /// Otherwise the response is sent at the end, and its status shows whether all events were published.
 pub(super) async fn publish_lines(
+    app: &Shared,
     hosted: Arc<Hosted>,
+    caller: Caller,
     envelope: Envelope,
     body: Body,
-    stops: watch::Receiver<bool>,
     acknowledges: bool,
 ) -> Result<Response, Failure> {
     let turn = super::take_turn(&hosted)?;
     let (sender, mut state) = watch::channel(State::default());
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
+    let app = Arc::clone(app);
     let work = async move {
-        let end = take_in(&hosted, &envelope, (body, linger), stops, &sender).await;
+        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller);
+        let end = take_in(&hosted, &envelope, (body, linger), memory, app.stops(), &sender).await;
         drop(turn);
         sender.send_modify(|state| state.1 = Some(end));
     };
@@ -92,12 +96,13 @@ async fn take_in(
     hosted: &Hosted,
     envelope: &Envelope,
     body: (Body, Duration),
+    memory: BodyMemory<'_>,
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
 ) -> Result<(), Failure> {
     let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
-    let publish =
-        Intake { hosted, envelope, receipts, published: 0, held: None, unclosed: None }.run(body, stops);
+    let publish = Intake { hosted, envelope, memory, receipts, published: 0, held: None, unclosed: None }
+        .run(body, stops);
     let acknowledge = async {
         while let Some(sent) = waiting.recv().await {
             let sequence = committed(hosted, &sent.0).await?;
@@ -117,6 +122,7 @@ async fn take_in(
 struct Intake<'a> {
     hosted: &'a Hosted,
     envelope: &'a Envelope,
+    memory: BodyMemory<'a>,
     receipts: mpsc::Sender<Sent>,
     published: u64,
     /// Events with an idempotency key that are held back until the server knows whether more events follow.
@@ -151,7 +157,7 @@ impl Intake<'_> {
             };
             let part = tokio::select! {
                 biased;
-                part = next_part(&mut body, STREAM_READ_TIMEOUT) => Some(part?),
+                part = self.memory.next_part(&mut body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
                     let help = "resend the lines that weren't stored";
                     return Err(Failure::later("the server is stopping").help(help));
@@ -163,6 +169,9 @@ impl Intake<'_> {
                 continue;
             };
             let has_ended = part.is_none();
+            // The additional copy is the unused capacity of a buffer that grows with a long line.
+            let length = part.as_ref().map_or(0, Bytes::len);
+            self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
             match part {
                 Some(part) => decoder.push(part),
                 None => decoder.finish(),
@@ -173,6 +182,9 @@ impl Intake<'_> {
                     continue;
                 }
                 self.flush(Some(Next::Event)).await?;
+                let field_bytes = self.envelope.field_bytes(events.len().min(self.max_events()));
+                self.memory.charge(self.memory.bytes().max(events.held_bytes()));
+                self.reserve(self.memory.bytes() + field_bytes).await?;
                 (self.held, self.unclosed) = (Some(events), None);
                 if !self.envelope.has_key() {
                     self.flush(None).await?;
@@ -181,14 +193,30 @@ impl Intake<'_> {
             if has_ended {
                 return Ok(());
             }
+            self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
         }
+    }
+
+    /// Returns the maximum number of events that are published at a time.
+    fn max_events(&self) -> usize {
+        self.hosted.pipeline.stream().ring_size() / 4
+    }
+
+    /// Returns the size of the events that are kept while the request waits for more data.
+    fn kept_bytes(&self) -> usize {
+        self.held.iter().chain(&self.unclosed).map(Events::held_bytes).sum()
+    }
+
+    /// Grows the request's memory to at least this size.
+    async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.memory.reserve(bytes.max(self.memory.bytes())).await
     }
 
     /// Publishes the held events. `next` describes what follows them, and is `None` at the end of the
     /// request.
     async fn flush(&mut self, next: Option<Next>) -> Result<(), Failure> {
         let Some(events) = self.held.take() else { return Ok(()) };
-        let (max_events, mut sent) = (self.hosted.pipeline.stream().ring_size() / 4, Vec::new());
+        let (max_events, mut sent) = (self.max_events(), Vec::new());
         let claim = self.envelope.claim(self.hosted).await;
         let result = self
             .envelope
@@ -202,28 +230,5 @@ impl Intake<'_> {
         }
         self.unclosed = (next == Some(Next::Unknown)).then_some(events);
         result
-    }
-}
-
-/// Returns the next chunk of a request's body, or `None` at its end.
-pub(super) async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
-    if body.is_end_stream() {
-        return Ok(None);
-    }
-    loop {
-        // Most chunks are already available, and need no timer.
-        let frame = match body.frame().now_or_never() {
-            Some(frame) => frame,
-            None => tokio::time::timeout(pause, body.frame()).await.map_err(|_| {
-                let detail = format!("no data has arrived for {} seconds", pause.as_secs());
-                Failure::new(StatusCode::REQUEST_TIMEOUT, detail)
-            })?,
-        };
-        let Some(frame) = frame else { return Ok(None) };
-        let frame =
-            frame.map_err(|error| Failure::bad_request(format!("the request was interrupted: {error}")))?;
-        if let Ok(data) = frame.into_data() {
-            return Ok(Some(data));
-        }
     }
 }

@@ -1,10 +1,11 @@
 //! Reading stored events, and following new events live.
 
+mod outlet;
 mod reading;
 mod resume;
 mod socket;
 
-use std::convert::Infallible;
+use std::io;
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
@@ -16,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use futures_util::{StreamExt, stream};
+use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -26,6 +28,7 @@ use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
+use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
 use resume::LastEvent;
 
@@ -106,6 +109,7 @@ enum EventId {
         OtherResponses,
     ),
 )]
+#[expect(clippy::too_many_arguments, reason = "they are extractors")]
 pub(super) async fn read(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
@@ -113,6 +117,7 @@ pub(super) async fn read(
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
+    on_upgrade: Option<Extension<OnUpgrade>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Failure> {
     let hosted = find(&app, &pipeline)?;
@@ -148,12 +153,10 @@ pub(super) async fn read(
     let before = wanted - 1;
     let writer = Writer::new(frame, query.bare.unwrap_or(false));
     let limit = query.limit.map_or(u64::MAX, |limit| limit.0);
-    let reading = Reading::new(&hosted, consumer, writer, (follows, limit), app.stops());
-    if let Ok(upgrade) = upgrade {
-        return Ok(upgrade.on_upgrade(async move |socket| {
-            socket::serve(socket, reading).await;
-            drop(connection);
-        }));
+    let outlet = Outlet::new(connection.clone(), stream.memory().clone().with_client(caller.0));
+    let reading = Reading::new(&app, &hosted, consumer, writer, (follows, limit), outlet);
+    if let (Ok(_), Some(Extension(upgrade))) = (upgrade, on_upgrade) {
+        return Ok(socket::accept(&headers, upgrade, reading));
     }
     let mut resume =
         LastEvent { sequence: before, time: last.and_then(|last| last.time), instance: hosted.instance };
@@ -209,23 +212,27 @@ fn takes_heartbeats(headers: &HeaderMap) -> bool {
 /// Returns the body of a response. An error is reported as the body's last line, because the status has
 /// already been sent.
 fn body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: Option<&'static str>) -> Body {
-    let parts = stream::unfold(Some(reading), move |reading| async move {
+    let parts = stream::unfold(Some(Box::new(reading)), move |reading| async move {
         let mut reading = reading?;
         loop {
             match (reading.next(WRITE_BYTES).await, heartbeat) {
-                (Step::Events(events), _) => return Some((events, Some(reading))),
-                (Step::Heartbeat, Some(heartbeat)) => return Some((heartbeat.into(), Some(reading))),
+                (Step::Events { bytes, .. }, _) => return Some((Ok(bytes), Some(reading))),
+                (Step::Heartbeat, Some(heartbeat)) => return Some((Ok(heartbeat.into()), Some(reading))),
                 (Step::Heartbeat, None) => {}
+                // Breaking the connection tells the client that its last line is incomplete.
+                (Step::End(_), _) if reading.is_within_event() => {
+                    return Some((Err(io::Error::from(io::ErrorKind::UnexpectedEof)), None));
+                }
                 (Step::End(End::Complete | End::Stopping | End::Closed), _) => return None,
                 (Step::End(End::Gone(failure) | End::Failed(failure)), _) => {
                     let mut line = failure.to_line();
                     if frame == Frame::ServerSent {
                         line = format!("event: problem\ndata: {line}\n");
                     }
-                    return Some((line.into(), None));
+                    return Some((Ok(line.into()), None));
                 }
             }
         }
     });
-    Body::from_stream(stream::iter(greeting.map(Bytes::from)).chain(parts).map(Ok::<_, Infallible>))
+    Body::from_stream(stream::iter(greeting.map(Bytes::from).map(Ok)).chain(parts))
 }

@@ -1,15 +1,22 @@
 //! The state of one client that reads a pipeline, independent of the transport.
+//!
+//! A reader that waits holds no events. If its client stalls in the middle of a large event, the reader keeps
+//! only the number of bytes that were sent, and later serializes the event again.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use disruptor_api::Code;
 use disruptor_engine::{ConsumeError, Sequence};
-use tokio::sync::watch;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use futures_util::FutureExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
+use super::outlet::Outlet;
 use super::resume::LastEvent;
+use crate::app::App;
 use crate::http::problem::Failure;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
@@ -19,9 +26,16 @@ use crate::pipelines::{Deletion, Hosted, Instance};
 /// minute.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
+/// A chunk may exceed its limit by this much, so that small events are never split.
+const SLACK_BYTES: usize = 4 << 10;
+
 /// What a reader gets next.
 pub(super) enum Step {
-    Events(Bytes),
+    /// A chunk of the serialized events. A large event is split across several chunks.
+    Events {
+        bytes: Bytes,
+        ends_event: bool,
+    },
     Heartbeat,
     End(End),
 }
@@ -39,18 +53,29 @@ pub(super) enum End {
     Failed(Failure),
 }
 
+/// An event of which only the beginning has been sent.
+#[derive(Debug)]
+struct Partial {
+    sequence: Sequence,
+    sent_bytes: usize,
+    /// The rest of the serialized event. It is empty after the reader has freed its buffers.
+    rest: Bytes,
+}
+
 /// A client that reads events. The server keeps no state for the client after the connection closes.
 #[derive(Debug)]
 pub(super) struct Reading {
     consumer: Reader,
     writer: Writer,
-    buffer: BytesMut,
+    outlet: Outlet,
+    partial: Option<Partial>,
+    /// The capacity for the next chunk, which is probably as large as the last one.
+    capacity: usize,
+    filtering: Arc<Semaphore>,
     /// Where reading ends, unless it follows new events.
     until: Option<Sequence>,
     /// The number of events that may still be sent.
     left: u64,
-    /// The last event that was written as a server-sent event.
-    last: Option<(Sequence, SystemTime)>,
     /// Why reading ended. This is delivered after the buffered events.
     end: Option<End>,
     stops: watch::Receiver<bool>,
@@ -63,23 +88,26 @@ pub(super) struct Reading {
 
 impl Reading {
     pub(super) fn new(
+        app: &App,
         hosted: &Hosted,
         consumer: Reader,
         writer: Writer,
         (follows, limit): (bool, u64),
-        stops: watch::Receiver<bool>,
+        outlet: Outlet,
     ) -> Self {
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             consumer,
             writer,
-            buffer: BytesMut::new(),
+            outlet,
+            partial: None,
+            capacity: 0,
+            filtering: Arc::clone(&app.filtering),
             until: (!follows).then(|| hosted.pipeline.stream().committed()),
             left: limit,
-            last: None,
             end: None,
-            stops,
+            stops: app.stops(),
             instance: hosted.instance,
             deletion: hosted.deletion.clone(),
             ticks,
@@ -91,73 +119,195 @@ impl Reading {
         self.stops.clone()
     }
 
+    /// Whether the client has received only the beginning of an event.
+    pub(super) fn is_within_event(&self) -> bool {
+        self.partial.is_some()
+    }
+
     /// Waits for the next step, which has up to about `max_bytes` of events.
     pub(super) async fn next(&mut self, max_bytes: usize) -> Step {
         loop {
-            if let Some(step) = self.try_next(max_bytes) {
+            if let Some(end) = self.end.take() {
+                return Step::End(end);
+            }
+            if self.outlet.is_full() {
+                self.wait_for_socket().await;
+            }
+            self.outlet.wait_for_memory().await;
+            let permit = if self.must_filter() { self.wait_to_filter().await } else { None };
+            if let Some(step) = self.step(max_bytes, permit) {
                 return step;
             }
-            let ready = tokio::select! {
-                ready = self.consumer.wait_async() => ready,
-                _ = self.stops.wait_for(|stops| *stops) => return Step::End(End::Stopping),
-                _ = self.ticks.tick() => {
-                    self.has_sent_since_tick = !self.has_sent_since_tick;
-                    if self.has_sent_since_tick {
-                        return Step::Heartbeat;
-                    }
-                    continue;
-                }
-            };
-            match ready {
-                Ok(true) => {}
-                Ok(false) => return Step::End(self.explain(None)),
-                Err(error) => return Step::End(self.explain(Some(error))),
+            if let Some(step) = self.wait_for_events().await {
+                return step;
             }
         }
     }
 
     /// Returns the next step if it is ready without waiting.
     pub(super) fn try_next(&mut self, max_bytes: usize) -> Option<Step> {
-        if self.end.is_none() {
-            self.buffer.reserve(max_bytes);
-            // Filters take CPU time, during which this thread can't serve other requests.
-            let filled = if self.consumer.has_filters() {
-                tokio::task::block_in_place(|| self.fill(max_bytes))
-            } else {
-                self.fill(max_bytes)
-            };
-            self.end = filled.unwrap_or_else(|error| Some(self.explain(Some(error))));
+        if self.outlet.room() == 0 || self.end.is_some() {
+            return None;
         }
-        if self.buffer.is_empty() {
-            return self.end.take().map(Step::End);
-        }
-        if let Some((sequence, time)) = self.last.take() {
-            self.buffer.extend_from_slice(
-                id_block(LastEvent { sequence, time: Some(time), instance: self.instance }).as_bytes(),
-            );
-        }
-        self.has_sent_since_tick = true;
-        Some(Step::Events(self.buffer.split().freeze()))
+        let permit = self.must_filter().then(|| Arc::clone(&self.filtering).try_acquire_owned());
+        self.step(max_bytes, permit.transpose().ok()?)
     }
 
-    /// Writes the available events.
-    fn fill(&mut self, max_bytes: usize) -> Result<Option<End>, ConsumeError> {
-        let is_server_sent = self.writer.frame() == Frame::ServerSent;
-        while self.buffer.len() < max_bytes {
-            if self.left == 0 || self.until.is_some_and(|until| self.consumer.next_sequence() >= until) {
-                return Ok(Some(End::Complete));
+    fn must_filter(&self) -> bool {
+        self.consumer.has_filters() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
+    }
+
+    async fn wait_to_filter(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.wait(Box::pin(Arc::clone(&self.filtering).acquire_owned())).await.ok()
+    }
+
+    async fn wait_for_socket(&mut self) {
+        // This lets hyper write the previous chunks, which the socket's free space must account for.
+        tokio::task::yield_now().await;
+        let room = self.wait(self.outlet.wait_for_socket()).await;
+        self.outlet.set_room(room);
+    }
+
+    /// Waits for a future, and frees the buffers unless the wait is short.
+    async fn wait<T>(&mut self, mut future: impl Future<Output = T> + Unpin) -> T {
+        if let Some(result) = (&mut future).now_or_never() {
+            return result;
+        }
+        if let Some(limit) = self.outlet.keep_timeout()
+            && let Ok(result) = timeout(limit, &mut future).await
+        {
+            return result;
+        }
+        self.release();
+        future.await
+    }
+
+    /// Waits until there may be new events. Returns a step if something else happens first.
+    async fn wait_for_events(&mut self) -> Option<Step> {
+        let limit = self.outlet.keep_timeout();
+        if limit.is_none() {
+            self.release();
+        }
+        let mut is_expired = false;
+        let expired = async { tokio::time::sleep(limit.unwrap_or_default()).await };
+        let ready = tokio::select! {
+            ready = self.consumer.wait_async() => ready,
+            _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
+            _ = self.ticks.tick() => {
+                self.has_sent_since_tick = !self.has_sent_since_tick;
+                return self.has_sent_since_tick.then_some(Step::Heartbeat);
             }
-            let Some(event) = self.consumer.try_next()? else {
-                // Without `follow`, reading ends at the position of the `after` stage.
-                return Ok(self.until.map(|_| End::Complete));
+            () = expired, if limit.is_some() => {
+                is_expired = true;
+                Ok(true)
+            }
+        };
+        if is_expired {
+            self.release();
+        }
+        match ready {
+            Ok(true) => None,
+            Ok(false) => Some(Step::End(self.explain(None))),
+            Err(error) => Some(Step::End(self.explain(Some(error)))),
+        }
+    }
+
+    /// Frees all buffers.
+    fn release(&mut self) {
+        let rest = self.partial.as_mut().map(|partial| std::mem::take(&mut partial.rest));
+        let repeats = rest.is_some_and(|rest| !rest.is_empty());
+        self.left += u64::from(repeats);
+        self.consumer.release_memory(repeats);
+        self.outlet.release();
+    }
+
+    /// Returns the next step, or `None` if there are no events. The permit allows running filters.
+    fn step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
+        let max_bytes = max_bytes.min(self.outlet.room());
+        // Filters take CPU time, during which this thread can't serve other requests.
+        let bytes = match permit {
+            Some(_permit) => tokio::task::block_in_place(|| self.take_chunk(max_bytes)),
+            None => self.take_chunk(max_bytes),
+        };
+        if bytes.is_empty() {
+            return self.end.take().map(Step::End);
+        }
+        self.outlet.spend(bytes.len());
+        let partial_bytes = self.partial.as_ref().map_or(0, |it| it.sent_bytes + it.rest.len());
+        if !self.outlet.keep(self.consumer.held_bytes() + partial_bytes) {
+            self.release();
+        }
+        self.has_sent_since_tick = true;
+        Some(Step::Events { bytes, ends_event: self.partial.is_none() })
+    }
+
+    /// Returns up to about `max_bytes` of the available events.
+    fn take_chunk(&mut self, max_bytes: usize) -> Bytes {
+        let Some(mut partial) = self.partial.take() else {
+            let mut buffer = BytesMut::with_capacity(self.capacity);
+            // A WebSocket message has one event.
+            let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
+            let last = self.fill(&mut buffer, enough);
+            self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
+            let Some((sequence, begin)) = last.filter(|_| buffer.len() > max_bytes + SLACK_BYTES) else {
+                return buffer.freeze();
             };
-            self.writer.write(&event, &mut self.buffer);
-            if is_server_sent {
-                self.last = Some((event.sequence, event.time()));
+            let bytes = Bytes::copy_from_slice(&buffer[..max_bytes]);
+            buffer.advance(max_bytes);
+            self.partial = Some(Partial { sequence, sent_bytes: max_bytes - begin, rest: buffer.freeze() });
+            return bytes;
+        };
+        if partial.rest.is_empty() {
+            let mut buffer = BytesMut::new();
+            if self.fill(&mut buffer, 1) != Some((partial.sequence, 0)) || buffer.len() <= partial.sent_bytes
+            {
+                // Retention has removed the event, or a filter has exceeded a limit this time.
+                (self.end, self.partial) = (Some(End::Closed), Some(partial));
+                return Bytes::new();
             }
+            partial.rest = buffer.freeze().slice(partial.sent_bytes..);
+        }
+        // A slice that waits in a buffer of the connection would keep the whole event allocated.
+        let bytes = Bytes::copy_from_slice(&partial.rest[..max_bytes.min(partial.rest.len())]);
+        partial.rest.advance(bytes.len());
+        partial.sent_bytes += bytes.len();
+        self.partial = Some(partial).filter(|partial| !partial.rest.is_empty());
+        bytes
+    }
+
+    /// Serializes the available events until the buffer has `enough` bytes. Returns the sequence of the last
+    /// event, and the offset at which it begins.
+    fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<(Sequence, usize)> {
+        let is_server_sent = self.writer.frame() == Frame::ServerSent;
+        let (mut last, mut time) = (None, None::<SystemTime>);
+        while buffer.len() < enough {
+            if self.left == 0 || self.until.is_some_and(|until| self.consumer.next_sequence() >= until) {
+                self.end = Some(End::Complete);
+                break;
+            }
+            let event = match self.consumer.try_next() {
+                Ok(Some(event)) => event,
+                Ok(None) => {
+                    // Without `follow`, reading ends at the position of the `after` stage.
+                    self.end = self.until.map(|_| End::Complete);
+                    break;
+                }
+                Err(error) => {
+                    self.end = Some(self.explain(Some(error)));
+                    break;
+                }
+            };
+            last = Some((event.sequence, buffer.len()));
+            time = is_server_sent.then(|| event.time());
+            self.writer.write(&event, buffer);
             self.left -= 1;
         }
-        Ok(None)
+        if let (Some((sequence, _)), Some(_)) = (last, time) {
+            buffer.extend_from_slice(
+                id_block(LastEvent { sequence, time, instance: self.instance }).as_bytes(),
+            );
+        }
+        last
     }
 
     /// Finds out why the stream has ended or failed.

@@ -4,11 +4,29 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket, close_code};
+use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
 use futures_util::SinkExt;
 use futures_util::stream::{SplitSink, StreamExt};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::reading::{End, Reading, Step};
+
+type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// Larger events are sent in fragments, because the library's write buffer keeps the size of its largest frame.
+const FRAGMENT_BYTES: usize = 8 << 10;
+
+/// The maximum size of a message from the client. The server ignores these messages.
+const MAX_RECEIVED_BYTES: usize = 16 << 10;
 
 /// The close code that corresponds to HTTP 410. Codes from 4000 on belong to applications.
 const GONE: u16 = 4410;
@@ -16,8 +34,28 @@ const GONE: u16 = 4410;
 /// How long a client has to receive the close frame and confirm it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns the response to a valid handshake, and starts the task that sends the events. The WebSocket type of
+/// axum can't send fragments.
+pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) -> Response {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(512)
+        .write_buffer_size(FRAGMENT_BYTES / 2)
+        .max_write_buffer_size(8 * FRAGMENT_BYTES)
+        .max_frame_size(Some(MAX_RECEIVED_BYTES))
+        .max_message_size(Some(MAX_RECEIVED_BYTES));
+    tokio::spawn(async move {
+        // The upgrade fails if the client has disconnected.
+        let Ok(stream) = upgrade.await else { return };
+        serve(WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config)).await, reading)
+            .await;
+    });
+    let key = derive_accept_key(headers.get(SEC_WEBSOCKET_KEY).map_or(&[][..], HeaderValue::as_bytes));
+    let headers = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &key)];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+}
+
 /// Sends each event as a message, until reading ends or the client closes the connection.
-pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
+async fn serve(socket: WebSocket, mut reading: Reading) {
     let (mut sender, mut receiver) = socket.split();
     let mut stops = reading.stops();
     // Keep receiving, so that pings are answered and a disconnect is detected.
@@ -29,11 +67,11 @@ pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
     };
     let Some(end) = end else { return };
     let (code, reason) = match &end {
-        End::Complete => (close_code::NORMAL, "all events were sent"),
-        End::Stopping => (close_code::AWAY, "the server is stopping"),
-        End::Closed => (close_code::RESTART, "the pipeline is being reopened"),
-        End::Gone(_) => (GONE, "the events were removed"),
-        End::Failed(_) => (close_code::ERROR, "the events can't be read"),
+        End::Complete => (CloseCode::Normal, "all events were sent"),
+        End::Stopping => (CloseCode::Away, "the server is stopping"),
+        End::Closed => (CloseCode::Restart, "the pipeline is being reopened"),
+        End::Gone(_) => (GONE.into(), "the events were removed"),
+        End::Failed(_) => (CloseCode::Error, "the events can't be read"),
     };
     let close = async {
         if let End::Gone(failure) | End::Failed(failure) = &end {
@@ -41,7 +79,7 @@ pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
         }
         sender.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await?;
         receive.await;
-        Ok::<_, axum::Error>(())
+        Ok::<_, Error>(())
     };
     // The connection ends either way.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
@@ -50,16 +88,17 @@ pub(super) async fn serve(socket: WebSocket, mut reading: Reading) {
 /// Returns why reading has ended, or `None` if the connection is broken.
 async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
     loop {
+        let opcode = OpCode::Data(if reading.is_within_event() { Data::Continue } else { Data::Text });
         // Each event is a separate message. Events that are already available are flushed together.
-        let step = match reading.try_next(1) {
+        let step = match reading.try_next(FRAGMENT_BYTES) {
             Some(step) => step,
             None => {
                 sender.flush().await.ok()?;
-                reading.next(1).await
+                reading.next(FRAGMENT_BYTES).await
             }
         };
         let message = match step {
-            Step::Events(event) => Message::Text(Utf8Bytes::try_from(event).ok()?),
+            Step::Events { bytes, ends_event } => Message::Frame(Frame::message(bytes, opcode, ends_event)),
             Step::Heartbeat => Message::Ping(Bytes::new()),
             Step::End(end) => return Some(end),
         };

@@ -1,0 +1,323 @@
+//! Reads request bodies within the memory budget.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::http::StatusCode;
+use disruptor_api::Code;
+use disruptor_engine::memory::{Account, Reservation, Use};
+use futures_util::FutureExt;
+use http_body_util::BodyExt;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
+
+use super::forward::Caller;
+use super::problem::Failure;
+use crate::app::App;
+
+/// A request needs no reservation up to this size, because its connection has already reserved that much.
+const FREE_BYTES: usize = 8 << 10;
+
+/// The largest reservation that counts as a small request.
+const MAX_SMALL_BYTES: usize = 128 << 10;
+
+/// A body is held twice: as it was received, and as encoded events on their way to the journal.
+pub(super) const COPIES: usize = 2;
+
+/// Once this much of a body has arrived, memory for the whole body is reserved. Bodies that each reserved
+/// only their next chunk could fill the budget without any of them being complete.
+const MAX_PIECEMEAL_BYTES: usize = MAX_SMALL_BYTES / COPIES;
+
+/// The longest time that a request waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A sender's speed is measured over this many ticks. Ticks that a busy server misses aren't counted, so a
+/// slow server doesn't make its clients look slow.
+const TICKS_PER_PERIOD: u32 = 20;
+const TICK: Duration = Duration::from_millis(100);
+
+/// While other requests wait for memory, a sender must fill its reservation within this many periods.
+const MAX_PERIODS: usize = 4;
+
+/// The server stops discarding a refused body if less than this arrives in one period.
+const MIN_DISCARDED_BYTES: usize = 64 << 10;
+
+/// The memory of one request. Keep it until the request's data has been stored or dropped.
+pub(super) struct BodyMemory<'a> {
+    app: &'a App,
+    pipeline: &'a str,
+    caller: Caller,
+    bytes: usize,
+    /// `None` up to [`FREE_BYTES`], so that most requests never take the budget's lock.
+    reservation: Option<Reservation>,
+    pace: Pace,
+}
+
+/// Measures how fast a body arrives.
+#[derive(Default)]
+struct Pace {
+    timer: Option<Interval>,
+    ticks: u32,
+    bytes: usize,
+}
+
+fn purpose(bytes: usize) -> Use {
+    if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
+}
+
+/// Counts a refusal for lack of memory, and returns its response.
+pub(super) fn refuse(app: &App, detail: &str) -> Failure {
+    // Relaxed: the counter guards no other data.
+    app.counters.refused_for_memory.fetch_add(1, Ordering::Relaxed);
+    Failure::later(detail).code(Code::MemoryFull).help("retry later; if this persists, raise `server.memory`")
+}
+
+impl<'a> BodyMemory<'a> {
+    pub(super) fn new(app: &'a App, pipeline: &'a str, caller: Caller) -> Self {
+        Self { app, pipeline, caller, bytes: 0, reservation: None, pace: Pace::default() }
+    }
+
+    fn account(&self) -> Account {
+        self.app.memory.account(self.pipeline).with_client(self.caller.0)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the most memory that one request can get, which is three quarters of the budget.
+    pub(super) fn max_bytes(&self) -> usize {
+        (self.account().share(Use::Requests) / 2).saturating_mul(3)
+    }
+
+    pub(super) fn too_large(&self) -> Failure {
+        let detail = format!("the request needs more than {} MiB of memory", self.max_bytes() >> 20);
+        let help = "send a line for each event as application/x-ndjson, or raise `server.memory`";
+        Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help)
+    }
+
+    /// Changes the size without waiting. Use this to shrink, and for memory that is already allocated.
+    pub(super) fn charge(&mut self, bytes: usize) {
+        match &mut self.reservation {
+            _ if bytes <= FREE_BYTES => self.reservation = None,
+            Some(held) if purpose(bytes) == purpose(self.bytes) => held.resize(bytes),
+            _ => self.reservation = Some(self.account().charge(purpose(bytes), bytes)),
+        }
+        self.bytes = bytes;
+    }
+
+    /// Changes the size, and waits until the budget has room.
+    pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes <= self.bytes.max(FREE_BYTES) {
+            self.charge(bytes);
+            return Ok(());
+        }
+        // Box this future, so that the futures of all small requests stay small.
+        Box::pin(self.grow(bytes)).await
+    }
+
+    async fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+        if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
+            return Err(self.too_large());
+        }
+        let held = self.reservation.take_if(|_| purpose(self.bytes) == purpose(bytes));
+        let mut reservation = held.unwrap_or_else(|| self.account().empty(purpose(bytes)));
+        if !reservation.try_resize(bytes)
+            && timeout(MEMORY_TIMEOUT, reservation.resize_async(bytes)).await.is_err()
+        {
+            self.charge(0);
+            return Err(refuse(self.app, "the server has no memory for this request now"));
+        }
+        (self.reservation, self.bytes) = (Some(reservation), bytes);
+        Ok(())
+    }
+
+    /// Returns the next chunk of a body, or `None` at its end. A slow sender is refused if it holds memory
+    /// that other requests are waiting for.
+    pub(super) async fn next_part(
+        &mut self,
+        body: &mut Body,
+        pause: Duration,
+    ) -> Result<Option<Bytes>, Failure> {
+        let Some(reservation) = &self.reservation else { return next_part(body, pause).await };
+        let is_too_slow = |received: usize| {
+            received < self.bytes / COPIES / MAX_PERIODS
+                && reservation.account().is_contended(purpose(self.bytes))
+        };
+        let part = self.pace.next_part(body, pause, is_too_slow).await;
+        part.unwrap_or_else(|| {
+            Err(refuse(self.app, "the request arrives too slowly, and other requests need its memory"))
+        })
+    }
+
+    /// Reads a whole body of at most `max_bytes`. Returns `None` if the body is larger.
+    pub(super) async fn read(&mut self, mut body: Body, max_bytes: u64) -> Result<Option<Bytes>, Failure> {
+        let (declared, pause) = (body.size_hint().exact(), self.app.settings().limits.pause.0);
+        // Discarding a body that is far over the limit would take too long.
+        if declared.is_some_and(|bytes| bytes / 2 > max_bytes) {
+            return Ok(None);
+        }
+        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        let declared = declared.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        let read = self.collect(&mut body, declared, max_bytes, pause).await;
+        if read
+            .as_ref()
+            .map_or_else(|it| it.has_code(Code::MemoryFull) || it.has_code(Code::TooLarge), Option::is_none)
+        {
+            self.charge(0);
+            Box::pin(discard(body, max_bytes.saturating_mul(2), pause)).await;
+        }
+        read
+    }
+
+    async fn collect(
+        &mut self,
+        body: &mut Body,
+        declared: Option<usize>,
+        max_bytes: usize,
+        pause: Duration,
+    ) -> Result<Option<Bytes>, Failure> {
+        let mut whole = Vec::new();
+        while let Some(part) = self.next_part(body, pause).await? {
+            let received = whole.len() + part.len();
+            if received.max(declared.unwrap_or(0)) > max_bytes {
+                return Ok(None);
+            }
+            // Most bodies arrive in one chunk, which isn't copied.
+            if declared == Some(part.len()) {
+                self.reserve(COPIES * received).await?;
+                return Ok(Some(part));
+            }
+            if received > whole.capacity() {
+                let capacity = match declared {
+                    Some(declared) if received > MAX_PIECEMEAL_BYTES => declared,
+                    _ => received.next_power_of_two().min(declared.unwrap_or(max_bytes)),
+                };
+                // Without a length, the end of the body may still fit although a doubled buffer doesn't.
+                let fitting = if declared.is_none() { self.max_bytes() / COPIES } else { capacity };
+                let capacity = capacity.min(fitting).max(received);
+                self.reserve(COPIES * capacity).await?;
+                whole.reserve_exact(capacity - whole.len());
+            }
+            whole.extend_from_slice(&part);
+        }
+        whole.shrink_to_fit();
+        self.charge(COPIES * whole.len());
+        Ok(Some(whole.into()))
+    }
+
+    /// Makes a body keep this memory reserved until the body is dropped.
+    pub(super) fn attach_to(self, body: Bytes) -> Bytes {
+        struct Reserved {
+            body: Bytes,
+            _reservation: Option<Reservation>,
+        }
+        impl AsRef<[u8]> for Reserved {
+            fn as_ref(&self) -> &[u8] {
+                &self.body
+            }
+        }
+        Bytes::from_owner(Reserved { body, _reservation: self.reservation })
+    }
+}
+
+impl Pace {
+    /// Returns the next chunk of a body. Returns `None` if `is_too_slow` is true for the number of bytes that
+    /// have arrived in a period.
+    async fn next_part(
+        &mut self,
+        body: &mut Body,
+        pause: Duration,
+        is_too_slow: impl Fn(usize) -> bool,
+    ) -> Option<Result<Option<Bytes>, Failure>> {
+        let watch = async {
+            let timer = self.timer.get_or_insert_with(|| {
+                let mut timer = interval_at(Instant::now() + TICK, TICK);
+                timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                timer
+            });
+            loop {
+                timer.tick().await;
+                self.ticks = (self.ticks + 1) % TICKS_PER_PERIOD;
+                if self.ticks == 0 && is_too_slow(std::mem::take(&mut self.bytes)) {
+                    break;
+                }
+            }
+        };
+        let part = tokio::select! {
+            biased;
+            part = next_part(body, pause) => part,
+            () = watch => return None,
+        };
+        if let Ok(Some(part)) = &part {
+            self.bytes += part.len();
+        }
+        Some(part)
+    }
+}
+
+/// Reads a whole request, up to `server.limits.max_request`.
+pub(super) async fn read_all<'a>(
+    app: &'a App,
+    pipeline: &'a str,
+    caller: Caller,
+    body: Body,
+) -> Result<(Bytes, BodyMemory<'a>), Failure> {
+    let (mut memory, max_bytes) = (BodyMemory::new(app, pipeline, caller), app.settings().limits.request.0);
+    let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
+        let help = "send a line for each event as application/x-ndjson, which has no limit";
+        Failure::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request has more than {max_bytes} bytes"))
+            .help(help)
+    })?;
+    Ok((body, memory))
+}
+
+/// Discards up to `max_bytes` of a refused body. Many clients send the whole body before they read the
+/// response, and would otherwise see only a broken connection.
+async fn discard(mut body: Body, mut max_bytes: usize, pause: Duration) {
+    let mut pace = Pace::default();
+    while max_bytes > 0
+        && let Some(Ok(Some(part))) =
+            pace.next_part(&mut body, pause, |bytes| bytes < MIN_DISCARDED_BYTES).await
+    {
+        max_bytes = max_bytes.saturating_sub(part.len());
+    }
+}
+
+/// Returns the next chunk of a request's body, or `None` at its end.
+async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, Failure> {
+    if body.is_end_stream() {
+        return Ok(None);
+    }
+    loop {
+        // Most chunks are already available, and need no timer.
+        let frame = match body.frame().now_or_never() {
+            Some(frame) => frame,
+            None => timeout(pause, body.frame()).await.map_err(|_| {
+                let detail = format!("no data has arrived for {} seconds", pause.as_secs());
+                Failure::new(StatusCode::REQUEST_TIMEOUT, detail)
+            })?,
+        };
+        let Some(frame) = frame else { return Ok(None) };
+        let frame =
+            frame.map_err(|error| Failure::bad_request(format!("the request was interrupted: {error}")))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+}
+
+/// Reserves the buffers of the connection that carries a forwarded request to the leader, until the body has
+/// been sent. The body itself is streamed.
+pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, Failure> {
+    let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
+    let reserved =
+        app.memory.client(caller.0).try_reserve(Use::Connections, super::listen::CONNECTION_BYTES + queued);
+    let reservation =
+        reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
+    // Unlike other adapters, `map_err` preserves the body's length.
+    Ok(Body::new(body.map_err(move |error| {
+        let _held = &reservation;
+        error
+    })))
+}

@@ -1,0 +1,68 @@
+//! Splits a complete body into events, within the memory budget.
+//!
+//! Events can need much more memory than their body: each event has an entry in an index, and each CSV row
+//! repeats the names of all columns. The decoder therefore gets a limit, which is doubled until it suffices.
+
+use axum::body::Bytes;
+use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
+
+use crate::http::body::{BodyMemory, COPIES};
+use crate::http::problem::Failure;
+
+/// Decoding may start with this much memory before it is reserved. Decoding doesn't yield, so each thread has
+/// at most one such request.
+const UNRESERVED_BYTES: usize = 8 << 20;
+
+/// The size of an event's entry in the index, including the index's unused capacity.
+const INDEX_BYTES_PER_EVENT: usize = 32;
+
+/// The memory that CSV needs while it is converted, as a multiple of the resulting JSON.
+const CSV_FACTOR: usize = 3;
+
+/// How a body is split into events.
+pub(super) enum Layout {
+    Bytes,
+    Json { takes_text: bool },
+    Lines,
+    Table(Options),
+}
+
+/// Returns the events of a body, or `None` if decoding needs more than `max_bytes` of additional memory.
+fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Option<Result<Events, Error>> {
+    let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
+    let (decoded, is_limited) = match layout {
+        Layout::Bytes => (Ok(Events::one(body.clone())), false),
+        Layout::Json { takes_text } => (Events::find_at_most(body.clone(), *takes_text, max_events), true),
+        Layout::Lines if memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some() => return None,
+        Layout::Lines => (disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)), false),
+        Layout::Table(options) => {
+            let mut options = options.clone();
+            let is_limited = options.limit_json_bytes(max_bytes / CSV_FACTOR);
+            (disruptor_decode::decode(body.clone(), options), is_limited)
+        }
+    };
+    let has_hit_limit = is_limited && decoded.as_ref().is_err_and(|error| error.kind == ErrorKind::TooLarge);
+    (!has_hit_limit).then_some(decoded)
+}
+
+/// Returns the events of a body that `memory` already covers, and adds their size to `memory`.
+pub(super) async fn decode(
+    body: Bytes,
+    layout: &Layout,
+    memory: &mut BodyMemory<'_>,
+) -> Result<Events, Failure> {
+    let (before, mut max_bytes) = (memory.bytes(), UNRESERVED_BYTES);
+    let events = loop {
+        if let Some(decoded) = decode_within(&body, layout, max_bytes) {
+            break decoded?;
+        }
+        let available = memory.max_bytes().saturating_sub(before);
+        if max_bytes >= available {
+            return Err(memory.too_large());
+        }
+        max_bytes = (2 * max_bytes).max(body.len()).min(available);
+        memory.reserve(before + max_bytes).await?;
+    };
+    memory.charge(before + COPIES * events.held_bytes().saturating_sub(body.len()));
+    Ok(events)
+}

@@ -1,0 +1,87 @@
+//! A client's TCP socket, which can tell how many bytes it will accept without blocking.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
+
+use crate::util::lock;
+
+/// The least room that a writable socket is assumed to have.
+const MIN_ROOM_BYTES: usize = 4 << 10;
+
+/// A TCP socket that the protocol layers and a response share. Only one task at a time uses it.
+#[derive(Clone, Debug)]
+pub(super) struct Socket(Arc<Mutex<TcpStream>>);
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream) -> Self {
+        Self(Arc::new(Mutex::new(stream)))
+    }
+
+    /// Waits until the kernel will accept more data at once, and returns how much, up to `max_bytes`. Data
+    /// that the kernel doesn't accept would stay in the buffers of hyper for as long as the client stalls.
+    pub(super) fn poll_room(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<usize> {
+        let stream = lock(&self.0);
+        let options = SockRef::from(&*stream);
+        // This also limits the kernel's memory for a stalled client. Linux reports the socket as writable
+        // while less than half of this amount is unsent.
+        #[cfg(target_os = "linux")]
+        let _ = options.set_tcp_notsent_lowat(u32::try_from(2 * max_bytes).unwrap_or(u32::MAX));
+        // Tokio considers a socket writable until a write has blocked, so ask the kernel.
+        let is_writable =
+            || match poll(&mut [PollFd::new(&*stream, PollFlags::OUT)], Some(&Timespec::default())) {
+                Ok(0) => Err(ErrorKind::WouldBlock.into()),
+                // The next write reports any error.
+                _ => Ok(()),
+            };
+        while ready!(stream.poll_write_ready(context)).is_ok()
+            && stream.try_io(Interest::WRITABLE, is_writable).is_err()
+        {}
+        // At least a third of a writable socket's buffer is free, and the kernel's overhead takes some of it.
+        let room = options.send_buffer_size().map_or(0, |bytes| bytes / 4);
+        Poll::Ready(room.min(max_bytes).max(MIN_ROOM_BYTES))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// A TCP socket has no buffer of its own.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_shutdown(context)
+    }
+}
