@@ -247,6 +247,13 @@ impl<'a> Event<'a> {
         self.message().time.unwrap_or(UNIX_EPOCH)
     }
 
+    /// Returns the [time](Self::time) in nanoseconds since 1970. This is faster than `time`.
+    #[must_use]
+    #[inline]
+    pub fn time_nanos(&self) -> u64 {
+        self.stored[2..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
+    }
+
     /// Returns the [key](Message::key), such as an account.
     #[must_use]
     pub fn key(&self) -> Option<&'a str> {

@@ -55,7 +55,7 @@ pub use error::{CommitError, ConsumeError, ControlError, Error, PublishError, St
 pub use idempotency::{IdempotencyKey, Next};
 pub use options::Options;
 pub use reader::Reader;
-pub use registry::{ConsumerInfo, Outcome};
-pub use stream::{Publisher, Receipt, Stream};
+pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};
+pub use stream::{Position, Publisher, Receipt, Stream};
 pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;

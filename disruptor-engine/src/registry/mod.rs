@@ -26,6 +26,10 @@ use crate::{Error, files};
 /// The prefix of the consumers that hold [notes](crate::Stream::save_note).
 pub(crate) const NOTE_PREFIX: &str = "_note-";
 
+/// The prefix of [positions](crate::Position) that only hold back retention. They are expected to lag, so they
+/// aren't listed as consumers.
+pub const HOLD_PREFIX: &str = "_hold-";
+
 /// The file of a consumer's saved state.
 const SNAPSHOT: &str = "snapshot";
 
@@ -346,7 +350,7 @@ impl Consumers {
             }
         };
         let is_note = |it: &Named| it.name.starts_with(NOTE_PREFIX) && it.position().is_none();
-        by_name.values().filter(|consumer| !is_note(consumer)).map(info).collect()
+        by_name.values().filter(|it| !is_note(it) && !it.name.starts_with(HOLD_PREFIX)).map(info).collect()
     }
 
     /// Returns the first event that any consumer may need, now or after a restart.

@@ -2,6 +2,7 @@
 
 mod ids;
 pub(crate) mod notes;
+mod position;
 pub(crate) mod publisher;
 mod signal;
 mod slot;
@@ -19,6 +20,7 @@ use disruptor_runtime::Sequence;
 
 pub(crate) use ids::Ids;
 use notes::Notes;
+pub use position::Position;
 pub use publisher::{Publisher, Receipt};
 pub(crate) use signal::{Signal, wait};
 pub(crate) use slot::Slot;

@@ -121,6 +121,20 @@ impl Publisher {
         self.publish_all(messages, true)
     }
 
+    /// Like [`publish_batch`](Self::publish_batch), but publishes nothing if a failure of the journal has lost
+    /// the `previous` event. The stream then has no gap between that event and these events.
+    ///
+    /// # Errors
+    /// Also returns [`PublishError::Unavailable`] if the previous event was lost.
+    pub fn publish_batch_after<'a>(
+        &mut self,
+        previous: Option<&Receipt>,
+        messages: impl IntoIterator<Item = Message<'a>>,
+    ) -> Result<Receipt, PublishError> {
+        let result = self.send_all(messages, true, previous);
+        self.shrink(result)
+    }
+
     /// Publishes events as [`publish_batch`](Self::publish_batch) does if the ring has enough free slots, and
     /// otherwise returns [`PublishError::Full`].
     ///
@@ -174,7 +188,7 @@ impl Publisher {
             let (id, version) = (Some(event.id(&mut buffer)), Some(event.mark().to_version()));
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }
-        let (epoch, first) = send(core, ring, stored, ends, false)?;
+        let (epoch, first) = send(core, ring, stored, ends, false, None)?;
         if let Some(first) = first {
             ids.add_to_key(key.of_event(known, 0), first, &digests[known..]);
         }
@@ -214,7 +228,7 @@ impl Publisher {
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
     ) -> Result<Receipt, PublishError> {
-        let result = self.send_all(messages, waits);
+        let result = self.send_all(messages, waits, None);
         self.shrink(result)
     }
 
@@ -222,6 +236,7 @@ impl Publisher {
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
         waits: bool,
+        previous: Option<&Receipt>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, ring, stored, ends, .. } = self;
         stored.clear();
@@ -248,7 +263,7 @@ impl Publisher {
         if let Some(ids) = ids.as_mut().filter(|_| !new_ids.is_empty()) {
             ids.make_room(|| core.next_sequence())?;
         }
-        let (epoch, first) = send(core, ring, stored, ends, waits)?;
+        let (epoch, first) = send(core, ring, stored, ends, waits, previous)?;
         if let (Some(mut ids), Some(first)) = (ids, first) {
             for (id, index, digest) in new_ids {
                 ids.add(id, first + index as Sequence, digest);
@@ -288,12 +303,19 @@ fn send(
     stored: &mut Vec<u8>,
     ends: &[usize],
     waits: bool,
+    previous: Option<&Receipt>,
 ) -> Result<(usize, Option<Sequence>), PublishError> {
     loop {
         let own = match ring {
             Some(own) => own,
             None => ring.insert(OwnRing::join(core)?),
         };
+        // A loss is recorded before the next ring exists, so this check can't miss a loss before `own`.
+        if previous.is_some_and(Receipt::is_lost) {
+            return Err(PublishError::Unavailable {
+                reason: "the journal has lost earlier events".to_owned(),
+            });
+        }
         let is_handed_over = stored.capacity() > MAX_KEPT_BYTES
             && ends.len() <= own.producer.ring_size()
             && own.needs_chunks(ends);
@@ -498,6 +520,12 @@ impl Receipt {
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new
+    }
+
+    /// Whether a failure of the journal has lost the event. Another event may have its sequence by now.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.core.as_ref().is_some_and(|core| core.signal.is_lost(self.epoch, self.sequence))
     }
 
     /// Whether the journal was reopened between the two events. If so, the earlier one may be lost even
