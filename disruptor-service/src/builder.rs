@@ -1,0 +1,135 @@
+//! Configures and starts a service.
+
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use disruptor_engine::Options;
+use disruptor_journal::Sequence;
+
+use crate::config::Config;
+use crate::declaration::Declaration;
+use crate::error::Error;
+use crate::service::Service;
+use crate::shared::Shared;
+use crate::snapshot::first_output;
+use crate::wiring::Recipe;
+
+/// A service that hasn't started. The method `service` of a declared struct returns it.
+#[must_use = "a service does nothing until you call `start`"]
+pub struct Builder<D: Declaration> {
+    pub(crate) recipe: Recipe<D>,
+    pub(crate) config: Config,
+    log: Options,
+    outputs: Options,
+}
+
+impl<D: Declaration> Builder<D> {
+    #[doc(hidden)]
+    pub fn new(recipe: Recipe<D>) -> Self {
+        Self { recipe, config: Config::default(), log: Options::new(), outputs: Options::new() }
+    }
+
+    /// Takes a snapshot after this many calls. The default is 10 million.
+    pub fn snapshot_every(mut self, calls: u64) -> Self {
+        self.config.snapshot_calls = calls.max(1);
+        self
+    }
+
+    /// Takes a snapshot this long after the previous one, if there have been calls. The default is 5 minutes.
+    pub fn snapshot_interval(mut self, interval: Duration) -> Self {
+        self.config.snapshot_interval = interval;
+        self
+    }
+
+    /// Sets the default timeout of calls, queries, commands and [`stop`](Service::stop). The default is 30 s.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.config.timeout = timeout;
+        self
+    }
+
+    /// Sets the highest version that this build implements. The default is 1. A new log starts with this
+    /// version, and an existing log keeps its version until you call [`upgrade`](Service::upgrade).
+    pub fn version(mut self, version: u32) -> Self {
+        self.config.version = version.max(1);
+        self
+    }
+
+    /// Sets the options of the log that [`start`](Self::start) opens. Retention never removes an entry that
+    /// the last two snapshots or an effect need. The log's `ring` is the maximum number of calls in flight.
+    pub fn log(self, log: Options) -> Self {
+        Self { log, ..self }
+    }
+
+    /// Sets the options of the output stream that [`start`](Self::start) opens.
+    pub fn outputs(self, outputs: Options) -> Self {
+        Self { outputs, ..self }
+    }
+
+    /// If the service fails at this sequence, [skips](Service::skip) the cause. Otherwise this has no effect.
+    pub fn skip(mut self, sequence: Sequence) -> Self {
+        self.config.skips.push(sequence);
+        self
+    }
+
+    /// If the replay diverges at this sequence, [accepts](Service::accept_divergence) the divergence.
+    pub fn accept_divergence(mut self, sequence: Sequence) -> Self {
+        self.config.accepted_divergences.push(sequence);
+        self
+    }
+
+    /// Replays the whole log instead of loading a snapshot. Effects and outputs aren't repeated.
+    pub fn ignore_snapshots(mut self) -> Self {
+        self.config.ignores_snapshots = true;
+        self
+    }
+
+    /// Lets a stage start with its initial state if the snapshot has no state for it. Without this, the
+    /// service stops, because the stage may just have been renamed.
+    pub fn new_stage(mut self, stage: impl Into<String>) -> Self {
+        self.config.new_stages.push(stage.into());
+        self
+    }
+
+    /// Opens the service's directory, or creates it, and returns once the recovery has finished.
+    ///
+    /// # Errors
+    /// Returns [`Error::Stream`] if the directory can't be opened, and [`Error::Failed`] if the recovery fails.
+    pub fn start(self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+        let service = self.spawn(directory)?;
+        service.wait_until_recovered(Duration::MAX)?;
+        Ok(service)
+    }
+
+    /// Like [`start`](Self::start), but returns during the recovery, whose progress is in the
+    /// [status](Service::status).
+    ///
+    /// # Errors
+    /// Returns [`Error::Stream`] if the directory can't be opened.
+    pub fn spawn(self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+        let directory = directory.as_ref();
+        // `keep_at_most` would let retention remove entries that the snapshots need.
+        let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
+        let outputs =
+            self.outputs.clone().first_sequence(first_output(&log)?).open(directory.join("outputs"))?;
+        let service = self.detached();
+        service.lead();
+        service.attach(log, outputs)?;
+        Ok(service)
+    }
+
+    /// Returns a service without streams, for a program that opens them and calls [`Service::attach`].
+    #[must_use]
+    pub fn detached(self) -> Service<D> {
+        Service::new(Shared::new(self.config, self.recipe))
+    }
+}
+
+impl<D: Declaration> fmt::Debug for Builder<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("name", &D::NAME)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}

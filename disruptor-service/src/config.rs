@@ -1,0 +1,33 @@
+//! The settings of a service.
+
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+
+/// The values that the methods of [`Builder`](crate::Builder) set.
+#[derive(Clone, Debug)]
+pub(crate) struct Config {
+    pub(crate) version: u32,
+    pub(crate) snapshot_calls: u64,
+    pub(crate) snapshot_interval: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) ignores_snapshots: bool,
+    pub(crate) new_stages: Vec<String>,
+    pub(crate) skips: Vec<Sequence>,
+    pub(crate) accepted_divergences: Vec<Sequence>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            version: 1,
+            snapshot_calls: 10_000_000,
+            snapshot_interval: Duration::from_secs(300),
+            timeout: Duration::from_secs(30),
+            ignores_snapshots: false,
+            new_stages: Vec::new(),
+            skips: Vec::new(),
+            accepted_divergences: Vec::new(),
+        }
+    }
+}

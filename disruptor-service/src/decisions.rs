@@ -1,0 +1,65 @@
+//! What the operator has decided. Every replay and every replica must follow these decisions, so they are
+//! stored in a note of the log, which is replicated.
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
+
+use crate::failure::{Failure, FailureKind};
+
+pub(crate) const NOTE: &str = "decisions";
+const FORMAT: u32 = 1;
+
+/// An input, a timer or an effect that the operator has [skipped](crate::Service::skip).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Skip {
+    /// The sequence in the log.
+    pub sequence: Sequence,
+    /// What is skipped. No stage sees a skipped input. A skipped timer or effect concerns only `stage`.
+    pub kind: FailureKind,
+    /// The stage that failed.
+    pub stage: Option<String>,
+    /// The error or the panic message.
+    pub reason: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Decisions {
+    format: u32,
+    pub(crate) skips: Vec<Skip>,
+    /// Hashes that were written to the log before this sequence aren't compared.
+    pub(crate) accepted_below: Sequence,
+}
+
+impl Decisions {
+    pub(crate) fn load(log: &Stream) -> Result<Self, Failure> {
+        Self::decode(log.note(NOTE).map_err(Failure::storage)?.as_deref())
+    }
+
+    pub(crate) fn decode(note: Option<&[u8]>) -> Result<Self, Failure> {
+        let Some(note) = note else { return Ok(Self::default()) };
+        let decisions = serde_json::from_slice::<Self>(note).ok().filter(|it| it.format == FORMAT);
+        decisions
+            .ok_or_else(|| Failure::new(FailureKind::Version, "the recorded skips have an unknown format"))
+    }
+
+    pub(crate) fn save(&mut self, log: &Stream) -> Result<(), Failure> {
+        self.format = FORMAT;
+        log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
+    }
+
+    /// Returns the sequences of the skipped inputs, in ascending order.
+    pub(crate) fn skipped_inputs(&self) -> Vec<Sequence> {
+        let inputs = self.skips.iter().filter(|skip| skip.kind == FailureKind::Input);
+        let mut sequences: Vec<_> = inputs.map(|skip| skip.sequence).collect();
+        sequences.sort_unstable();
+        sequences
+    }
+
+    /// Returns the skips that concern this stage.
+    pub(crate) fn of_stage(&self, stage: &str) -> Vec<(Sequence, FailureKind)> {
+        let own = self.skips.iter().filter(|skip| skip.stage.as_deref() == Some(stage));
+        own.map(|skip| (skip.sequence, skip.kind)).collect()
+    }
+}

@@ -1,0 +1,66 @@
+//! The traits that `disruptor!` implements for a service.
+
+use disruptor_journal::{Decode, Encode};
+use disruptor_pipeline::Topology;
+
+/// The types and stages of a declared service. `disruptor!` implements this trait.
+pub trait Declaration: 'static {
+    /// The event in the ring's slots.
+    type Event: Send + 'static;
+    /// The field that callers fill and the log stores.
+    type Input: Encode + Decode + 'static;
+    /// The field that callers receive.
+    type Reply: Encode + Decode + Default + Clone + Send + 'static;
+
+    /// The service's name.
+    const NAME: &'static str;
+    /// The user's stages, without `journal` and `replicate`.
+    const STAGES: &'static [StageInfo];
+    /// The graph as declared.
+    const TOPOLOGY: &'static Topology;
+
+    /// Returns the input field.
+    fn input(event: &mut Self::Event) -> &mut Self::Input;
+
+    /// Returns the reply field.
+    fn reply(event: &mut Self::Event) -> &mut Self::Reply;
+}
+
+/// Says that the stage with the index `STAGE` keeps a state of type `S`, which queries can read.
+#[diagnostic::on_unimplemented(
+    message = "this service has no stage with the state `{S}`",
+    note = "a query takes a reference to the type that a stage declares with `{{ state: Type }}`"
+)]
+pub trait Keeps<S, const STAGE: usize>: Declaration {}
+
+/// Describes a stage of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StageInfo {
+    /// The stage's name.
+    pub name: &'static str,
+    /// How recovery treats the stage.
+    pub kind: StageKind,
+    /// The number of workers, which is 1 unless the stage is a shard.
+    pub workers: usize,
+}
+
+impl StageInfo {
+    /// Describes a stage.
+    #[must_use]
+    pub const fn new(name: &'static str, kind: StageKind, workers: usize) -> Self {
+        Self { name, kind, workers }
+    }
+}
+
+/// How recovery treats a stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StageKind {
+    /// The stage is a function of its arguments, and runs again in a replay.
+    Plain,
+    /// The stage is deterministic, and resumes from a snapshot of its [state](crate::State).
+    State,
+    /// The stage acts on the outside world. It runs only on the leader, and resumes at its stored position.
+    Effect,
+}

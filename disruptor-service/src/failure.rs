@@ -1,0 +1,106 @@
+//! Why a service has stopped.
+
+use std::fmt;
+
+use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
+
+/// Why a service has stopped. The message includes the fix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Failure {
+    /// What went wrong.
+    pub kind: FailureKind,
+    /// The stage that failed, if the failure belongs to a stage.
+    pub stage: Option<String>,
+    /// The log's sequence at which the service stopped, if the failure belongs to a sequence.
+    pub sequence: Option<Sequence>,
+    /// The error or the panic message.
+    pub reason: String,
+}
+
+/// The kinds of [`Failure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// An input can't be decoded, or a stage failed while it handled the input.
+    Input,
+    /// A stage failed while it handled the timer with this id.
+    Timer(u64),
+    /// A stage with an effect failed. The input has already changed the state.
+    Effect,
+    /// The replies, outputs or state differ from those that the leader recorded in the log.
+    Diverged,
+    /// This build can't load the snapshot, or the log doesn't reach back to a usable snapshot.
+    Snapshot,
+    /// The output stream lacks outputs that can't be computed again, because retention removed their inputs.
+    OutputsBehind,
+    /// A newer build wrote the data.
+    Version,
+    /// A file can't be read or written, or a thread can't start. The service retries by itself.
+    Storage,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: FailureKind, reason: impl fmt::Display) -> Self {
+        Self { kind, stage: None, sequence: None, reason: reason.to_string() }
+    }
+
+    pub(crate) fn storage(reason: impl fmt::Display) -> Self {
+        Self::new(FailureKind::Storage, reason)
+    }
+
+    pub(crate) fn at(self, sequence: Sequence) -> Self {
+        Self { sequence: Some(sequence), ..self }
+    }
+
+    pub(crate) fn in_stage(self, stage: &str) -> Self {
+        Self { stage: Some(stage.to_owned()), ..self }
+    }
+
+    /// Returns true if the operator can [skip](crate::Service::skip) the cause of this failure.
+    #[must_use]
+    pub fn can_be_skipped(&self) -> bool {
+        matches!(self.kind, FailureKind::Input | FailureKind::Timer(_) | FailureKind::Effect)
+            && self.sequence.is_some()
+    }
+
+    /// Returns what the operator can do.
+    #[must_use]
+    pub fn hint(&self) -> &'static str {
+        match self.kind {
+            FailureKind::Input | FailureKind::Timer(_) => "deploy a fix, or skip that sequence",
+            FailureKind::Effect => "fix the cause and restart the service, or skip that sequence",
+            FailureKind::Diverged => {
+                "run the build that wrote the log and make its stages deterministic, or accept the divergence"
+            }
+            FailureKind::Snapshot => {
+                "run a build that can load the snapshot, or replay a complete log with `ignore_snapshots`"
+            }
+            FailureKind::OutputsBehind => {
+                "restore the output stream from a backup, or move its directory aside to start a new stream"
+            }
+            FailureKind::Version => "run a newer build",
+            FailureKind::Storage => "the service retries automatically",
+        }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.stage {
+            Some(stage) => write!(f, "stage `{stage}` stopped the service")?,
+            None => f.write_str("the service stopped")?,
+        }
+        if let Some(sequence) = self.sequence {
+            write!(f, " at sequence {sequence}")?;
+        }
+        if let FailureKind::Timer(id) = self.kind {
+            write!(f, ", in timer {id}")?;
+        }
+        write!(f, ": {}; {}", self.reason, self.hint())
+    }
+}
+
+impl std::error::Error for Failure {}

@@ -1,0 +1,216 @@
+//! Admits calls to the log, and records who waits for each reply.
+//!
+//! A call is published and its caller is registered under one lock. So when the collector takes that lock,
+//! it finds the callers of all calls in its batch, in the order of their sequences.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::SystemTime;
+
+use disruptor_engine::{IdempotencyKey, Message, Publisher, Receipt, Stream};
+use disruptor_journal::Sequence;
+use event_listener::Event;
+
+use crate::entry::Entry;
+use crate::error::CallError;
+use crate::pending::{Answer, Promise};
+use crate::sync::lock;
+
+/// Someone who waits for the replies to calls with consecutive sequences.
+pub(crate) struct Caller<R> {
+    /// The sequence of the next reply that this caller needs.
+    pub(crate) next: Sequence,
+    /// The receipt of the caller's last call.
+    pub(crate) receipt: Receipt,
+    promise: Promised<R>,
+}
+
+pub(crate) enum Promised<R> {
+    One(Promise<R>),
+    /// The promise, and the replies so far.
+    Batch(Promise<Vec<R>>, Vec<R>),
+}
+
+impl<R> Caller<R> {
+    /// Adds a reply that isn't the caller's last one.
+    #[inline]
+    pub(crate) fn push(&mut self, reply: R) {
+        if let Promised::Batch(_, replies) = &mut self.promise {
+            replies.push(reply);
+        }
+        self.next += 1;
+    }
+
+    /// Adds the last reply, and wakes the caller.
+    #[inline]
+    pub(crate) fn complete(self, reply: R) {
+        // After a disk failure, the log reuses the lost sequences, so the reply may belong to another call.
+        if self.receipt.is_lost() {
+            return self.fail(CallError::lost());
+        }
+        match self.promise {
+            Promised::One(promise) => promise.complete(Ok(Answer::new(self.next, reply))),
+            Promised::Batch(promise, mut replies) => {
+                let first = self.next - replies.len() as Sequence;
+                replies.push(reply);
+                promise.complete(Ok(Answer::new(first, replies)));
+            }
+        }
+    }
+
+    pub(crate) fn fail(self, error: CallError) {
+        match self.promise {
+            Promised::One(promise) => promise.complete(Err(error)),
+            Promised::Batch(promise, _) => promise.complete(Err(error)),
+        }
+    }
+}
+
+/// The callers that are waiting.
+pub(crate) struct Callers<R> {
+    /// The callers of new calls, by ascending sequence.
+    pub(crate) new: VecDeque<Caller<R>>,
+    /// The callers whose id was already in the log.
+    pub(crate) retries: Vec<Caller<R>>,
+}
+
+impl<R> Callers<R> {
+    pub(crate) fn new() -> Self {
+        Self { new: VecDeque::new(), retries: Vec::new() }
+    }
+
+    pub(crate) fn fail(&mut self, error: &CallError) {
+        self.new.drain(..).chain(self.retries.drain(..)).for_each(|caller| caller.fail(error.clone()));
+    }
+
+    fn push(&mut self, caller: Caller<R>) {
+        // A sequence is only used twice if a disk failure has lost its first call.
+        while self.new.back().is_some_and(|last| last.receipt.sequence() >= caller.next) {
+            self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
+        }
+        self.new.push_back(caller);
+    }
+}
+
+/// What happened to a call at the gate.
+pub(crate) enum Admission {
+    New,
+    /// The call's id is already in the log. The collector must run once more to answer the retry.
+    Retry,
+}
+
+pub(crate) struct Gate<R> {
+    inner: Mutex<Inner<R>>,
+    /// Every entry below this sequence has passed the collector.
+    processed: AtomicI64,
+    /// Notified when `processed` or the service's phase changes.
+    pub(crate) changed: Event,
+}
+
+struct Inner<R> {
+    /// Present while this replica is the leader, and has replayed its log.
+    log: Option<Publisher>,
+    accepts_calls: bool,
+    /// The receipt of the last call that was published.
+    last: Option<Receipt>,
+    max_in_flight: usize,
+    callers: Callers<R>,
+}
+
+impl<R> Gate<R> {
+    pub(crate) fn new() -> Self {
+        let inner =
+            Inner { log: None, accepts_calls: false, last: None, max_in_flight: 0, callers: Callers::new() };
+        Self { inner: Mutex::new(inner), processed: AtomicI64::new(0), changed: Event::new() }
+    }
+
+    pub(crate) fn processed(&self) -> Sequence {
+        // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
+        self.processed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_processed(&self, next: Sequence) {
+        // Release: pairs with the Acquire in `processed`.
+        self.processed.store(next, Ordering::Release);
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Lets the service write its own entries.
+    pub(crate) fn connect(&self, log: &Stream) {
+        let mut inner = lock(&self.inner);
+        (inner.log, inner.max_in_flight) = (Some(log.publisher()), log.ring_size());
+    }
+
+    pub(crate) fn accept_calls(&self, accepts: bool) {
+        lock(&self.inner).accepts_calls = accepts;
+    }
+
+    /// Rejects all further entries, and fails the callers that the collector hasn't taken.
+    pub(crate) fn disconnect(&self, error: &CallError) {
+        let mut inner = lock(&self.inner);
+        (inner.log, inner.last, inner.accepts_calls) = (None, None, false);
+        let mut callers = std::mem::replace(&mut inner.callers, Callers::new());
+        drop(inner);
+        callers.fail(error);
+    }
+
+    /// Publishes calls without blocking, and registers their caller. An id is only for a single call. Returns
+    /// [`CallError::Closed`] unless the gate accepts calls.
+    pub(crate) fn admit<'a>(
+        &self,
+        id: Option<&str>,
+        inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        promise: Promised<R>,
+    ) -> Result<Admission, CallError> {
+        let (count, messages) = (inputs.len(), inputs.map(Message::new));
+        let mut inner = lock(&self.inner);
+        let Inner { log: Some(log), accepts_calls: true, last, max_in_flight, callers } = &mut *inner else {
+            return Err(CallError::Closed);
+        };
+        if count > *max_in_flight {
+            let reason = format!("the batch has {count} calls: split it into batches of {max_in_flight}");
+            return Err(CallError::Invalid { reason });
+        }
+        // Without this limit, the log could run arbitrarily far ahead of a slow stage.
+        let room = (*max_in_flight - count) as Sequence;
+        if last.as_ref().is_some_and(|last| last.sequence() + 1 - self.processed() > room && !last.is_lost())
+        {
+            return Err(CallError::Busy);
+        }
+        let receipt = match id {
+            Some(id) => log.try_publish_once(IdempotencyKey::new(id), messages)?,
+            None => log.try_publish_batch(messages)?,
+        };
+        let is_new = receipt.is_new();
+        let caller = Caller { next: receipt.sequence() + 1 - count as Sequence, receipt, promise };
+        if is_new {
+            *last = Some(caller.receipt.clone());
+            callers.push(caller);
+            Ok(Admission::New)
+        } else {
+            callers.retries.push(caller);
+            Ok(Admission::Retry)
+        }
+    }
+
+    /// Writes one of the service's own entries without blocking.
+    pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
+        let (kind, payload) = entry.encode();
+        let message = Message::new(&payload).time(time);
+        let mut inner = lock(&self.inner);
+        let log = inner.log.as_mut().ok_or(CallError::Closed)?;
+        Ok(log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?)
+    }
+
+    /// Moves all registered callers to the collector's list.
+    pub(crate) fn take_callers(&self, into: &mut Callers<R>) {
+        let callers = &mut lock(&self.inner).callers;
+        if into.new.is_empty() {
+            std::mem::swap(&mut into.new, &mut callers.new);
+        } else {
+            callers.new.drain(..).for_each(|caller| into.push(caller));
+        }
+        into.retries.append(&mut callers.retries);
+    }
+}

@@ -1,0 +1,163 @@
+//! Detects divergence. The leader writes hashes of its replies, outputs and snapshots to the log, and every
+//! replay compares them with its own hashes.
+
+use std::collections::VecDeque;
+
+use disruptor_journal::Sequence;
+use twox_hash::XxHash64;
+
+use crate::entry::SnapshotHash;
+use crate::failure::{Failure, FailureKind};
+use crate::fields::Fields;
+
+/// The maximum number of entries that one record of hashes covers.
+pub(crate) const MAX_RECORD_ENTRIES: usize = 8_192;
+
+/// Adds a reply or an output to the hash of an entry. An entry's hash starts at 0.
+#[inline]
+pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
+    XxHash64::oneshot(hash, bytes)
+}
+
+/// This replica's hashes of the entries that no record in the log has covered yet.
+///
+/// A record has a 64-bit hash of a range of entries, which detects a difference. It also has 16 bits of each
+/// entry's hash, which locate the difference.
+#[derive(Debug)]
+pub(crate) struct Hashes {
+    /// The sequence of the first value.
+    first: Sequence,
+    values: VecDeque<u64>,
+    /// This replica has written records for the entries below this sequence.
+    recorded: Sequence,
+}
+
+impl Hashes {
+    pub(crate) fn new(first: Sequence) -> Self {
+        Self { first, values: VecDeque::new(), recorded: first }
+    }
+
+    fn end(&self) -> Sequence {
+        self.first + self.values.len() as Sequence
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
+        // Consumers never see delayed events that someone published to the log, so sequences can have gaps.
+        while self.end() < sequence {
+            self.values.push_back(0);
+        }
+        self.values.push_back(hash);
+    }
+
+    /// Returns the number of entries that need a record.
+    pub(crate) fn unrecorded(&self) -> usize {
+        (self.end() - self.recorded.max(self.first)) as usize
+    }
+
+    /// Creates the next record, and passes it to `write`. Returns false if `write` does.
+    pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(&[u8]) -> bool) -> bool {
+        let from = self.recorded.max(self.first);
+        let values = self.values.range((from - self.first) as usize..).take(entries).copied();
+        let (count, mut record) = (values.len(), from.to_le_bytes().to_vec());
+        record.extend(combine(values.clone()).to_le_bytes());
+        record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
+        let is_written = write(&record);
+        if is_written {
+            self.recorded = from + count as Sequence;
+        }
+        is_written
+    }
+
+    /// Compares a record with this replica's hashes, and forgets the hashes that the record covers.
+    pub(crate) fn verify(&mut self, record: &[u8]) -> Result<(), Failure> {
+        let mut fields = Fields(record);
+        let (Some(from), Some(combined)) = (fields.i64(), fields.u64()) else { return Ok(()) };
+        let (expected, _) = fields.0.as_chunks::<2>();
+        let to = from.saturating_add(expected.len() as Sequence);
+        // A replica that started from a snapshot lacks the hashes before the snapshot.
+        let (start, end) = (from.max(self.first), to.min(self.end()));
+        let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
+        let differs = |at: &Sequence| (own(*at) as u16).to_le_bytes() != expected[(at - from) as usize];
+        let failure = match (start..end).find(differs) {
+            Some(sequence) => Some(diverged(sequence, "the reply or the outputs differ")),
+            None if (start, end) == (from, to) && combine((start..end).map(own)) != combined => {
+                Some(diverged(from, &format!("a reply or an output before sequence {to} differs")))
+            }
+            None => None,
+        };
+        let covered = (end - self.first).max(0);
+        self.values.drain(..covered as usize);
+        self.first += covered;
+        failure.map_or(Ok(()), Err)
+    }
+}
+
+fn combine(values: impl Iterator<Item = u64>) -> u64 {
+    // An odd multiplier makes each step a bijection, so one different value always changes the result.
+    values.fold(0, |combined, value| (combined.rotate_left(23) ^ value).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+}
+
+fn diverged(sequence: Sequence, what: &str) -> Failure {
+    Failure::new(FailureKind::Diverged, format!("{what} from what the leader recorded in the log"))
+        .at(sequence)
+}
+
+/// The latest hashes of snapshots. A replica's own hash and the leader's hash can arrive in either order.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
+
+impl SnapshotHashes {
+    const KEPT: usize = 8;
+
+    pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
+        if self.0.iter().any(|old| (old.next, old.build) == (new.next, new.build) && old.hash != new.hash) {
+            return Err(diverged(new.next - 1, "the saved state differs"));
+        }
+        if self.0.len() == Self::KEPT {
+            self.0.pop_front();
+        }
+        self.0.push_back(new);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hashes(first: Sequence, values: &[u64]) -> Hashes {
+        let mut hashes = Hashes::new(first);
+        (first..).zip(values).for_each(|(sequence, value)| hashes.push(sequence, *value));
+        hashes
+    }
+
+    fn record(first: Sequence, values: &[u64]) -> Vec<u8> {
+        let mut written = Vec::new();
+        hashes(first, values).record(usize::MAX, |record| {
+            written.extend(record);
+            true
+        });
+        written
+    }
+
+    #[test]
+    fn a_record_locates_the_first_difference_even_after_a_snapshot() {
+        let record = record(10, &[1, 2, 3, 4]);
+        let differs_at =
+            |first, values| hashes(first, values).verify(&record).err().and_then(|it| it.sequence);
+        assert_eq!(differs_at(10, &[1, 2, 3, 4, 99]), None);
+        assert_eq!(differs_at(8, &[7, 7, 1, 2, 9, 9]), Some(12));
+        assert_eq!(differs_at(12, &[3, 4]), None);
+        assert_eq!(differs_at(12, &[3, 9]), Some(13));
+        assert_eq!(differs_at(20, &[5]), None);
+        assert_eq!(differs_at(10, &[1, 2 + (1 << 40), 3, 4]), Some(10), "only the range's hash differs");
+    }
+
+    #[test]
+    fn verified_hashes_are_forgotten() {
+        let mut own = hashes(10, &[1, 2, 3]);
+        own.verify(&record(10, &[1, 2])).expect("equal");
+        assert_eq!((own.first, own.unrecorded()), (12, 1));
+    }
+}

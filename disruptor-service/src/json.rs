@@ -1,0 +1,44 @@
+//! JSON as the stored format of inputs and replies.
+
+use disruptor_journal::{BoxError, Encoder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Implements [`Encode`](crate::Encode) and [`Decode`](crate::Decode) with JSON, for types that implement
+/// serde's `Serialize` and `Deserialize`. Give a new field `#[serde(default)]`, so that older data still loads.
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Outcome {
+///     ok: bool,
+/// }
+///
+/// disruptor_service::stored_as_json!(Outcome);
+/// ```
+#[macro_export]
+macro_rules! stored_as_json {
+    ($($type:ty),+ $(,)?) => {$(
+        impl $crate::Encode for $type {
+            fn encode(&self, into: &mut $crate::Encoder<'_>) -> ::std::result::Result<(), $crate::BoxError> {
+                $crate::__private::to_json(self, into)
+            }
+        }
+
+        impl $crate::Decode for $type {
+            fn decode(&mut self, bytes: &[u8]) -> ::std::result::Result<(), $crate::BoxError> {
+                $crate::__private::from_json(self, bytes)
+            }
+        }
+    )+};
+}
+
+/// Encodes a value as JSON.
+pub fn to_json(value: &impl Serialize, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+    Ok(serde_json::to_writer(into, value)?)
+}
+
+/// Replaces a value with the decoded JSON.
+pub fn from_json(value: &mut impl DeserializeOwned, bytes: &[u8]) -> Result<(), BoxError> {
+    *value = serde_json::from_slice(bytes)?;
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! Writes each output exactly once.
+//!
+//! An output is identified by the sequence of its entry in the log, and by its index among that entry's
+//! outputs. The output's `causation` stores both numbers. A replay therefore finds the last output in the
+//! stream, and leaves out all outputs up to that one.
+
+use std::ops::Range;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_engine::{Message, Publisher, Receipt, Start, Stream};
+use disruptor_journal::Sequence;
+
+use crate::failure::Failure;
+use crate::fields::Fields;
+
+const CAUSATION_PREFIX: &str = "input:";
+
+/// An upper bound for the size of an output's envelope, without its key.
+pub(crate) const ENVELOPE_BYTES: usize = 64;
+
+/// The length that stands for "no key" in an encoded output.
+const NO_KEY: u32 = u32::MAX;
+
+/// An output on its way from a stage to the collector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Output<'a> {
+    pub(crate) sequence: Sequence,
+    pub(crate) key: Option<&'a str>,
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Output<'a> {
+    #[inline]
+    pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        into.extend(self.sequence.to_le_bytes());
+        into.extend(self.key.map_or(NO_KEY, |key| key.len() as u32).to_le_bytes());
+        into.extend((self.payload.len() as u32).to_le_bytes());
+        into.extend_from_slice(self.key.unwrap_or_default().as_bytes());
+        into.extend_from_slice(self.payload);
+    }
+
+    /// Returns the first output in `bytes`, and its encoded length.
+    #[inline]
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
+        let mut fields = Fields(bytes);
+        let (sequence, key, payload) = (fields.i64()?, fields.u32()?, fields.u32()?);
+        let key = if key == NO_KEY { None } else { Some(str::from_utf8(fields.take(key as usize)?).ok()?) };
+        let payload = fields.take(payload as usize)?;
+        Some((Self { sequence, key, payload }, bytes.len() - fields.0.len()))
+    }
+}
+
+/// How many outputs a service has produced up to some point of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Produced {
+    pub(crate) count: u64,
+    /// The sequence and the index of the last output.
+    pub(crate) last: (Sequence, u32),
+}
+
+impl Produced {
+    pub(crate) const NONE: Self = Self { count: 0, last: (-1, 0) };
+}
+
+/// Which outputs a stream already has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Written {
+    /// The stream has all outputs up to this sequence and index.
+    UpTo(Sequence, u32),
+    /// The stream has no output, and starts after this many outputs.
+    Count(u64),
+}
+
+impl Written {
+    /// Searches backwards for the last output. The stream may also hold other events, such as the control
+    /// messages of agents.
+    pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
+        // The previous run in this process may have published outputs that aren't on the disk yet.
+        while stream.committed() < stream.next_sequence() {
+            thread::sleep(Duration::from_millis(1));
+        }
+        if let Some(reason) = stream.unavailable() {
+            return Err(unavailable(reason));
+        }
+        let first = stream.first_sequence().map_err(unavailable)?;
+        let (mut end, mut step) = (stream.committed(), 16);
+        while end > first {
+            let start = first.max(end - step);
+            let (mut events, mut last) = (stream.consumer(Start::At(start)), None);
+            while let Some(event) = events.try_next().map_err(unavailable)?.filter(|it| it.sequence < end) {
+                // A dead letter that was sent again is a copy of an old output, and has an id.
+                last = event.causation().filter(|_| event.id().is_none()).and_then(parse_causation).or(last);
+            }
+            if let Some((sequence, index)) = last {
+                return Ok(Self::UpTo(sequence, index));
+            }
+            (end, step) = (start, step * 4);
+        }
+        Ok(Self::Count(first.unsigned_abs()))
+    }
+
+    pub(crate) fn includes(self, produced: Produced) -> bool {
+        match self {
+            Self::UpTo(sequence, index) => produced.last <= (sequence, index),
+            Self::Count(count) => produced.count <= count,
+        }
+    }
+}
+
+fn parse_causation(causation: &str) -> Option<(Sequence, u32)> {
+    let (sequence, index) = causation.strip_prefix(CAUSATION_PREFIX)?.split_once('/')?;
+    Some((sequence.parse().ok()?, index.parse().ok()?))
+}
+
+pub(crate) fn unavailable(error: impl std::fmt::Display) -> Failure {
+    Failure::storage(format!("the output stream is unavailable: {error}"))
+}
+
+/// Collects the new outputs of a batch, and publishes them together.
+#[derive(Debug)]
+pub(crate) struct OutputWriter {
+    publisher: Publisher,
+    written: Written,
+    pub(crate) produced: Produced,
+    /// The receipt of the last output that this writer has published.
+    pub(crate) receipt: Option<Receipt>,
+    /// The keys and causations of the staged outputs.
+    texts: String,
+    payloads: Vec<u8>,
+    staged: Vec<Staged>,
+}
+
+#[derive(Debug)]
+struct Staged {
+    key: Option<Range<usize>>,
+    causation: Range<usize>,
+    payload: Range<usize>,
+}
+
+impl OutputWriter {
+    pub(crate) fn new(publisher: Publisher, written: Written, produced: Produced) -> Self {
+        let (texts, payloads, staged) = Default::default();
+        Self { publisher, written, produced, receipt: None, texts, payloads, staged }
+    }
+
+    /// Counts an output, and stages it unless the stream already has it.
+    #[inline]
+    pub(crate) fn add(&mut self, output: Output<'_>) {
+        let Produced { count, last: (sequence, index) } = self.produced;
+        let index = if sequence == output.sequence { index + 1 } else { 0 };
+        self.produced = Produced { count: count + 1, last: (output.sequence, index) };
+        if self.written.includes(self.produced) {
+            return;
+        }
+        let (texts, mut digits) = (&mut self.texts, itoa::Buffer::new());
+        let key = output.key.map(|key| {
+            texts.push_str(key);
+            texts.len() - key.len()..texts.len()
+        });
+        let start = texts.len();
+        texts.push_str(CAUSATION_PREFIX);
+        texts.push_str(digits.format(output.sequence));
+        texts.push('/');
+        texts.push_str(digits.format(index));
+        let payload = self.payloads.len()..self.payloads.len() + output.payload.len();
+        self.payloads.extend_from_slice(output.payload);
+        self.staged.push(Staged { key, causation: start..texts.len(), payload });
+    }
+
+    /// Publishes the staged outputs. Returns true if there were any.
+    pub(crate) fn flush(&mut self) -> Result<bool, Failure> {
+        if self.staged.is_empty() {
+            return Ok(false);
+        }
+        let messages = self.staged.iter().map(|Staged { key, causation, payload }| {
+            let message =
+                Message::new(&self.payloads[payload.clone()]).causation(&self.texts[causation.clone()]);
+            key.clone().map_or(message, |key| message.key(&self.texts[key]))
+        });
+        // After a gap, a replay would take the missing outputs for written ones.
+        let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
+        self.receipt = Some(published.map_err(unavailable)?);
+        self.texts.clear();
+        self.payloads.clear();
+        self.staged.clear();
+        Ok(true)
+    }
+}

@@ -1,0 +1,224 @@
+//! What the stages of one run share with the service's own threads.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use disruptor_engine::{Position, Receipt};
+use disruptor_journal::Sequence;
+
+use crate::declaration::{StageInfo, StageKind};
+use crate::failure::Failure;
+use crate::outputs::Produced;
+use crate::replies::Replies;
+use crate::sequencer::Cursor;
+use crate::sync::{Waker, lock};
+use crate::timers::NEVER;
+
+/// A query, which takes the state and the last sequence that the state includes.
+pub(crate) type Query = Box<dyn FnOnce(&dyn Any, Sequence) + Send>;
+
+/// Encodes a frozen copy of a worker's state.
+pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
+
+/// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
+pub(crate) enum Part {
+    /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
+    Begin { cursor: Cursor, is_logged: bool },
+    /// The state of the worker with this index in [`Ports::workers`].
+    State { worker: usize, frozen: Frozen, pause: Duration },
+    /// An effect has handled every call before the snapshot.
+    Effect,
+    /// The collector's state, and the receipt of the last output before the snapshot.
+    Collector { replies: Replies, produced: Produced, receipt: Option<Receipt> },
+    /// The run is over.
+    End,
+}
+
+/// Connects one worker of a stage with state.
+pub(crate) struct Port {
+    /// The stage's index in the declaration.
+    pub(crate) stage: usize,
+    pub(crate) worker: usize,
+    /// Encoded outputs that the collector hasn't taken. The worker adds an entry's outputs before it passes
+    /// the entry's slot on.
+    pub(crate) outputs: Mutex<Vec<u8>>,
+    pub(crate) queries: Mutex<Vec<Query>>,
+    /// The due time of the worker's first timer.
+    due: AtomicU64,
+    timers: AtomicUsize,
+}
+
+/// Connects a stage with an effect.
+pub(crate) struct EffectPort {
+    pub(crate) stage: usize,
+    /// The effect has handled every entry below this position. A simulation has no stored position.
+    pub(crate) position: Option<Position>,
+    /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
+    pub(crate) error: Mutex<Option<Failure>>,
+}
+
+/// The values that exist once for each service, rather than once for each run.
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
+    /// Wakes the supervisor.
+    pub(crate) supervisor: Waker,
+    pub(crate) leads: Flag,
+}
+
+/// A flag that guards no other data. A thread that needs to see a change promptly is woken separately.
+#[derive(Debug, Default)]
+pub(crate) struct Flag(AtomicBool);
+
+impl Flag {
+    #[inline]
+    pub(crate) fn get(&self) -> bool {
+        // Relaxed: the flag guards no other data.
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Sets the flag, and returns its previous value.
+    pub(crate) fn set(&self, value: bool) -> bool {
+        // Relaxed: the flag guards no other data.
+        self.0.swap(value, Ordering::Relaxed)
+    }
+}
+
+/// A number that guards no other data.
+#[derive(Debug, Default)]
+pub(crate) struct Number(AtomicI64);
+
+impl Number {
+    #[inline]
+    pub(crate) fn get(&self) -> i64 {
+        // Relaxed: the number guards no other data.
+        self.0.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn set(&self, value: i64) {
+        // Relaxed: the number guards no other data.
+        self.0.store(value, Ordering::Relaxed);
+    }
+}
+
+pub(crate) struct Ports {
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) workers: Vec<Port>,
+    pub(crate) effects: Vec<EffectPort>,
+    pub(crate) parts: Sender<Part>,
+    /// The records of hashes whose slots are on their way to the collector.
+    pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
+    /// The receipt of the last published output.
+    pub(crate) last_output: Mutex<Option<Receipt>>,
+    /// True once this replica leads and has replayed its log.
+    pub(crate) is_live: Flag,
+    pub(crate) is_stopping: Flag,
+    pub(crate) is_snapshotting: Flag,
+    /// Asks the collector to write its hashes to the log.
+    pub(crate) wants_hashes: Flag,
+    /// The number of calls and ticks that the collector has seen in this run.
+    pub(crate) work: Number,
+    pub(crate) outputs: Number,
+    /// The version that applies to the latest entry.
+    pub(crate) version: Number,
+    /// The collector wakes the supervisor once it has processed the log up to this sequence.
+    pub(crate) wake_at_sequence: Number,
+    /// The collector wakes the supervisor once `work` reaches this number.
+    pub(crate) wake_at_work: Number,
+    /// The time until which the supervisor sleeps. A timer that is due earlier wakes it.
+    sleeps_until: AtomicU64,
+    failure: Mutex<Option<Failure>>,
+}
+
+impl Ports {
+    pub(crate) fn new(
+        stages: &[StageInfo],
+        effects: Vec<EffectPort>,
+        signals: Arc<Signals>,
+        parts: Sender<Part>,
+    ) -> Self {
+        let stateful = stages.iter().enumerate().filter(|(_, info)| info.kind == StageKind::State);
+        let workers = stateful.flat_map(|(stage, info)| {
+            (0..info.workers).map(move |worker| Port {
+                stage,
+                worker,
+                outputs: Mutex::default(),
+                queries: Mutex::default(),
+                due: AtomicU64::new(NEVER),
+                timers: AtomicUsize::new(0),
+            })
+        });
+        Self {
+            signals,
+            workers: workers.collect(),
+            effects,
+            parts,
+            hash_records: Mutex::default(),
+            last_output: Mutex::default(),
+            is_live: Flag::default(),
+            is_stopping: Flag::default(),
+            is_snapshotting: Flag::default(),
+            wants_hashes: Flag::default(),
+            work: Number::default(),
+            outputs: Number::default(),
+            version: Number::default(),
+            wake_at_sequence: Number(Sequence::MAX.into()),
+            wake_at_work: Number(i64::MAX.into()),
+            sleeps_until: AtomicU64::new(0),
+            failure: Mutex::default(),
+        }
+    }
+
+    /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
+    #[cold]
+    pub(crate) fn fail(&self, failure: Failure) {
+        let order = |failure: &Failure| failure.sequence.unwrap_or(Sequence::MAX);
+        let mut first = lock(&self.failure);
+        if first.as_ref().is_none_or(|first| order(&failure) < order(first)) {
+            *first = Some(failure);
+        }
+        self.signals.supervisor.wake();
+    }
+
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        lock(&self.failure).clone()
+    }
+
+    /// Sends a part of a snapshot. Nobody receives the part once the run is over.
+    pub(crate) fn contribute(&self, part: Part) {
+        let _ = self.parts.send(part);
+    }
+
+    /// Publishes the number of a worker's timers, and the time at which the first timer is due.
+    pub(crate) fn set_timers(&self, worker: usize, due: u64, count: usize) {
+        let port = &self.workers[worker];
+        // Relaxed: the count is only for the status, and only this worker writes `due`.
+        port.timers.store(count, Ordering::Relaxed);
+        if port.due.load(Ordering::Relaxed) == due {
+            return;
+        }
+        // SeqCst: pairs with `next_due`. Either the supervisor sees this due time, or this worker sees that the
+        // supervisor would sleep past it.
+        port.due.store(due, Ordering::SeqCst);
+        if due < self.sleeps_until.load(Ordering::SeqCst) {
+            self.signals.supervisor.wake();
+        }
+    }
+
+    /// Returns the due time of the first timer. A timer that is set later wakes the supervisor if the timer is
+    /// due before `sleeps_until`.
+    pub(crate) fn next_due(&self, sleeps_until: u64) -> u64 {
+        // SeqCst: pairs with `set_timers`.
+        self.sleeps_until.store(sleeps_until, Ordering::SeqCst);
+        self.workers.iter().map(|port| port.due.load(Ordering::SeqCst)).min().unwrap_or(NEVER)
+    }
+
+    pub(crate) fn timers(&self) -> usize {
+        // Relaxed: the count guards no other data.
+        self.workers.iter().map(|port| port.timers.load(Ordering::Relaxed)).sum()
+    }
+}

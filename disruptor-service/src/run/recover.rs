@@ -1,0 +1,148 @@
+//! Starts a run: loads a snapshot, creates the stages, and starts the threads.
+
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use disruptor_engine::{HOLD_PREFIX, Start, Stream};
+
+use super::feeder::Feeder;
+use super::live::Run;
+use super::snapshots::SnapshotWriter;
+use crate::collector::Setup;
+use crate::decisions::Decisions;
+use crate::declaration::{Declaration, StageKind};
+use crate::failure::Failure;
+use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
+use crate::ports::{EffectPort, Ports};
+use crate::replies::Replies;
+use crate::sequencer::{Cursor, Sequencer, check_version};
+use crate::shared::{RunHandle, Shared, Streams};
+use crate::snapshot::{Snapshot, Store};
+use crate::status::SnapshotStatus;
+use crate::sync::{catch, lock, time};
+use crate::wiring::{Launched, Wiring};
+
+pub(super) const EFFECT_PREFIX: &str = "effect-";
+
+pub(super) fn start<D: Declaration>(
+    shared: &Arc<Shared<D>>,
+    streams: &Streams,
+    decisions: Decisions,
+) -> Result<Run<D>, Failure> {
+    let (Streams { log, outputs }, config) = (streams, &shared.config);
+    let store = Store::open(log)?;
+    let first_output = outputs.first_sequence().map_err(outputs::unavailable)?;
+    let hold =
+        outputs.position(&format!("{HOLD_PREFIX}service"), first_output).map_err(outputs::unavailable)?;
+    let (written, mut problem) = (Written::find(outputs)?, None);
+    let loaded = store.load(written, config.ignores_snapshots, &mut problem)?;
+    let snapshot = loaded.as_ref().map(|(Snapshot { cursor, .. }, bytes)| SnapshotStatus {
+        next: cursor.next,
+        time: time(cursor.time),
+        bytes: *bytes,
+        pause: Duration::ZERO,
+    });
+    let (cursor, produced, replies, states) = match loaded {
+        Some((it, _)) => (it.cursor, it.produced, it.replies, Some(it.states)),
+        None => (Cursor::START, Produced::NONE, Replies::default(), None),
+    };
+    check_version(cursor.version, config.version)?;
+    shared.gate.set_processed(cursor.next);
+    shared.update(|current| {
+        let status = &mut current.status;
+        (status.recovery_from, status.recovery_to) = (cursor.next, log.committed().max(cursor.next));
+        (status.snapshot, status.snapshot_problem) = (snapshot, problem);
+        status.skips.clone_from(&decisions.skips);
+    });
+
+    let (sender, parts) = channel();
+    let ports = Arc::new(Ports::new(D::STAGES, effects::<D>(log)?, Arc::clone(&shared.signals), sender));
+    ports.version.set(cursor.version.into());
+    ports.outputs.set(produced.count as i64);
+    let (skipped, accepted_below) = (decisions.skipped_inputs(), decisions.accepted_below);
+    let collector = Setup {
+        gate: Arc::clone(&shared.gate),
+        first: cursor.next,
+        replies,
+        // The log recognises a retry before the collector answers it, and calls in flight pass in between.
+        reply_window: log.id_window() + 2 * log.ring_size() as i64,
+        writer: OutputWriter::new(outputs.publisher(), written, produced),
+        skipped: skipped.clone(),
+        accepted_below,
+        max_entry_bytes: log.max_event_bytes(),
+    };
+    let mut wiring = Wiring {
+        ports: Arc::clone(&ports),
+        first: cursor.next,
+        states,
+        new_stages: config.new_stages.clone(),
+        decisions,
+        max_output_bytes: outputs.max_event_bytes().saturating_sub(ENVELOPE_BYTES),
+        collector: Some(collector),
+    };
+    let launched = catch(|| (lock(&shared.recipe).launch)(&mut wiring));
+    let Launched { feed, monitor, join } =
+        launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))??;
+
+    let consumer = log.consumer(Start::At(cursor.next));
+    let handle =
+        Arc::new(RunHandle { ports, monitor, stopper: consumer.stopper(), requests: Mutex::default() });
+    let snapshot_hashes = Arc::default();
+    let feeder = Feeder::<D> {
+        log: log.clone(),
+        consumer,
+        sequencer: Sequencer::new(cursor, config.version, skipped),
+        handle: Arc::clone(&handle),
+        snapshot_hashes: Arc::clone(&snapshot_hashes),
+        accepted_below,
+        declaration: std::marker::PhantomData,
+    };
+    let writer = SnapshotWriter {
+        shared: Arc::clone(shared),
+        ports: Arc::clone(&handle.ports),
+        store,
+        outputs_hold: hold,
+        snapshot_hashes,
+    };
+    let named = |job: &str| thread::Builder::new().name(format!("{}/{job}", D::NAME));
+    let spawned = [
+        named("feeder").spawn(move || feeder.run(feed)),
+        named("snapshots").spawn(move || writer.run(&parts)),
+    ];
+    let mut threads = Vec::new();
+    for thread in spawned {
+        match thread {
+            Ok(thread) => threads.push(thread),
+            Err(error) => handle.ports.fail(Failure::storage(format!("cannot start a thread: {error}"))),
+        }
+    }
+    shared.update(|current| current.run = Some(Arc::clone(&handle)));
+    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, join))
+}
+
+/// Opens the positions of the effects. An effect that is new to the log starts at the end of the log, so that
+/// adding an effect doesn't run it for old calls.
+fn effects<D: Declaration>(log: &Stream) -> Result<Vec<EffectPort>, Failure> {
+    let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
+    effects
+        .map(|(stage, info)| {
+            let position = log.position(&position_name(info.name), log.next_sequence());
+            Ok(EffectPort {
+                stage,
+                position: Some(position.map_err(Failure::storage)?),
+                error: Mutex::default(),
+            })
+        })
+        .collect()
+}
+
+/// Returns the name of an effect's position. Names of positions are ASCII, but names of stages may not be.
+pub(super) fn position_name(stage: &str) -> String {
+    let escape = |letter: char| match letter {
+        'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),
+        _ => format!("-{:x}", u32::from(letter)),
+    };
+    EFFECT_PREFIX.to_owned() + &stage.chars().map(escape).collect::<String>()
+}

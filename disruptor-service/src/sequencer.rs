@@ -1,0 +1,93 @@
+//! Turns entries of the log into slots. The result depends only on the log and the operator's decisions.
+
+use disruptor_journal::{Decode, Sequence};
+
+use crate::declaration::Declaration;
+use crate::entry::Entry;
+use crate::failure::{Failure, FailureKind};
+use crate::slot::{Header, Slot};
+use crate::sync::catch;
+
+/// A position in the log, with the time and the version that apply there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cursor {
+    /// The sequence of the next entry.
+    pub(crate) next: Sequence,
+    /// The latest time of all earlier entries, in nanoseconds since 1970.
+    pub(crate) time: u64,
+    pub(crate) version: u32,
+}
+
+impl Cursor {
+    pub(crate) const START: Self = Self { next: 0, time: 0, version: 1 };
+}
+
+#[derive(Debug)]
+pub(crate) struct Sequencer {
+    pub(crate) cursor: Cursor,
+    /// The highest version that this build implements.
+    build: u32,
+    /// The skipped inputs, in ascending order.
+    skipped: Vec<Sequence>,
+}
+
+impl Sequencer {
+    pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>) -> Self {
+        Self { cursor, build, skipped }
+    }
+
+    /// Returns the header of a slot that isn't in the log.
+    pub(crate) fn marker(&self) -> Header {
+        let Cursor { next, time, version } = self.cursor;
+        Header { sequence: next - 1, time, version, flags: 0 }
+    }
+
+    /// Fills a slot with the entry that was written at `time`. After an error, the slot's header is stale.
+    #[inline]
+    pub(crate) fn fill<D: Declaration>(
+        &mut self,
+        slot: &mut Slot<D::Event>,
+        (sequence, time): (Sequence, u64),
+        entry: Entry<'_>,
+    ) -> Result<(), Failure> {
+        let flags = match entry {
+            Entry::Call { input, has_id } if self.skipped.binary_search(&sequence).is_err() => {
+                let decoded = catch(|| {
+                    // A stage that doesn't write the reply must not pass on the reply of the slot's last call.
+                    *D::reply(&mut slot.event) = D::Reply::default();
+                    D::input(&mut slot.event).decode(input)
+                });
+                match decoded {
+                    Ok(Ok(())) => Header::CALL | if has_id { Header::HAS_ID } else { 0 },
+                    Ok(Err(error)) => return Err(undecodable(sequence, &error)),
+                    Err(panic) => return Err(undecodable(sequence, &panic)),
+                }
+            }
+            Entry::Call { .. } | Entry::Tick => Header::TICK,
+            Entry::Version(version) => {
+                check_version(version, self.build).map_err(|failure| failure.at(sequence))?;
+                self.cursor.version = self.cursor.version.max(version);
+                0
+            }
+            Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
+        };
+        self.cursor.next = sequence + 1;
+        self.cursor.time = self.cursor.time.max(time);
+        slot.header = Header { flags: flags | Header::ENTRY, ..self.marker() };
+        Ok(())
+    }
+}
+
+/// Fails if the log has switched to a version that this build doesn't implement.
+pub(crate) fn check_version(version: u32, build: u32) -> Result<(), Failure> {
+    if version <= build {
+        return Ok(());
+    }
+    let reason = format!("the log was upgraded to version {version}, and this build has version {build}");
+    Err(Failure::new(FailureKind::Version, reason))
+}
+
+#[cold]
+fn undecodable(sequence: Sequence, error: &dyn std::fmt::Display) -> Failure {
+    Failure::new(FailureKind::Input, format!("the input can't be decoded: {error}")).at(sequence)
+}

@@ -1,0 +1,352 @@
+//! The handle of a running service.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+use disruptor_pipeline::Monitor;
+
+use crate::declaration::{Declaration, Keeps};
+use crate::entry::Entry;
+use crate::error::{CallError, Error};
+use crate::failure::{Failure, FailureKind};
+use crate::pending::{Answer, Pending};
+use crate::request::Request;
+use crate::run;
+use crate::shared::{Commands, Shared, Stop, Streams};
+use crate::state::State;
+use crate::status::{Phase, SnapshotStatus, Status};
+use crate::sync::lock;
+
+/// A service. Threads and tasks can share a handle or clone it. Dropping the last handle
+/// [stops](Self::stop) the service.
+///
+/// The methods for calls and queries are shorthands for those of [`Request`], which also has ids and timeouts.
+pub struct Service<D: Declaration>(Arc<Owner<D>>);
+
+struct Owner<D: Declaration> {
+    shared: Arc<Shared<D>>,
+    supervisor: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl<D: Declaration> Owner<D> {
+    fn stop(&self, stop: Stop) -> Option<Failure> {
+        // Held throughout, so that a concurrent `attach` or `stop` waits.
+        let mut supervisor = lock(&self.supervisor);
+        let (shared, thread) = (&self.shared, supervisor.take()?);
+        shared.command(|commands| commands.stop = Some(stop));
+        // A thread that panicked has already printed its message.
+        drop(thread.join());
+        shared.signals.leads.set(false);
+        let (mut streams, mut failure) = (None, None);
+        shared.update(|current| {
+            (streams, failure) = (current.streams.take(), current.status.failure.take());
+            current.status.phase = Phase::Detached;
+        });
+        lock(&shared.commands).stop = None;
+        // Closing a stream waits for its disk, so it happens outside the lock of the status.
+        drop(streams);
+        failure
+    }
+}
+
+impl<D: Declaration> Drop for Owner<D> {
+    fn drop(&mut self) {
+        self.stop(Stop::Graceful);
+    }
+}
+
+/// Calls and queries.
+impl<D: Declaration> Service<D> {
+    pub(crate) fn new(shared: Shared<D>) -> Self {
+        Self(Arc::new(Owner { shared: Arc::new(shared), supervisor: Mutex::new(None) }))
+    }
+
+    /// Starts a call or a query with an id, a timeout or other options.
+    pub fn request(&self) -> Request<'_, D> {
+        Request::new(&self.0.shared)
+    }
+
+    /// Calls the service, and waits for the reply: see [`Request::call`].
+    pub fn call(&self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
+        self.request().call(input)
+    }
+
+    /// Calls the service from a task: see [`Request::call_async`].
+    pub async fn call_async(&self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
+        self.request().call_async(input).await
+    }
+
+    /// Starts a call without waiting for the reply: see [`Request::send`].
+    pub fn send(&self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
+        self.request().send(input)
+    }
+
+    /// Makes several calls, and waits for all replies: see [`Request::call_batch`].
+    pub fn call_batch(&self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
+        self.request().call_batch(inputs)
+    }
+
+    /// Starts several calls without waiting for the replies: see [`Request::send_batch`].
+    pub fn send_batch(&self, inputs: &[D::Input]) -> Result<Pending<Vec<D::Reply>>, CallError> {
+        self.request().send_batch(inputs)
+    }
+
+    /// Reads a stage's state: see [`Request::query`].
+    pub fn query<S: State, T: Send + 'static, const STAGE: usize>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<Answer<T>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.request().query(read)
+    }
+
+    /// Reads a stage's state from a task: see [`Request::query_async`].
+    pub async fn query_async<S: State, T: Send + 'static, const STAGE: usize>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<Answer<T>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.request().query_async(read).await
+    }
+
+    /// Reads the state of every worker of a shard: see [`Request::query_workers`].
+    pub fn query_workers<S: State, T: Send + 'static, const STAGE: usize>(
+        &self,
+        read: impl Fn(&S) -> T + Send + Sync + 'static,
+    ) -> Result<Answer<Vec<T>>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.request().query_workers(read)
+    }
+}
+
+/// Monitoring, and the operator's commands.
+impl<D: Declaration> Service<D> {
+    /// Returns the service's phase, progress and snapshots.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.0.shared.status()
+    }
+
+    /// Returns the phase, and the kind of the failure if there is one. This is cheaper than [`status`](Self::status).
+    #[must_use]
+    pub fn phase(&self) -> (Phase, Option<FailureKind>) {
+        let status = &lock(&self.0.shared.current).status;
+        (status.phase, status.failure.as_ref().map(|failure| failure.kind))
+    }
+
+    /// Returns the monitor of the declared stages, while they run. Its cursors count the ring's slots rather
+    /// than the log's sequences, and every recovery creates a new ring.
+    #[must_use]
+    pub fn monitor(&self) -> Option<Monitor> {
+        lock(&self.0.shared.current).run.as_ref().map(|run| run.monitor.clone())
+    }
+
+    /// Returns the stream of [outputs](crate::Context::emit), unless the service is detached.
+    #[must_use]
+    pub fn outputs(&self) -> Option<Stream> {
+        lock(&self.0.shared.current).streams.as_ref().map(|streams| streams.outputs.clone())
+    }
+
+    /// Returns the log, unless the service is detached. Only read it: every event in the log is an input.
+    #[must_use]
+    pub fn log(&self) -> Option<Stream> {
+        lock(&self.0.shared.current).streams.as_ref().map(|streams| streams.log.clone())
+    }
+
+    /// Waits until the recovery has finished.
+    ///
+    /// # Errors
+    /// Returns [`Error::Failed`] if the recovery fails, and [`Error::Unavailable`] after the timeout.
+    pub fn wait_until_recovered(&self, timeout: Duration) -> Result<(), Error> {
+        let shared = &self.0.shared;
+        let recovered = shared.wait(Instant::now().checked_add(timeout), || match shared.readable_run() {
+            Err(CallError::Recovering) => None,
+            Err(CallError::Failed(failure)) => Some(Err(failure.into())),
+            other => Some(other.map(drop).map_err(Error::from)),
+        });
+        recovered.unwrap_or(Err(CallError::Recovering.into()))
+    }
+
+    /// Skips the input, timer or effect that stopped the service at this sequence, and starts a recovery. The
+    /// skip is stored, so every later replay and every replica skips the same thing.
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence. On a standby, it returns
+    /// [`Error::Unavailable`].
+    pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
+        self.decide(sequence, "skip", Failure::can_be_skipped, |commands| commands.skips.push(sequence))
+    }
+
+    /// Declares that this build's results are the right ones, although they differ from the recorded results
+    /// at this sequence. Callers and consumers may already have received the recorded results.
+    ///
+    /// # Errors
+    /// Fails like [`skip`](Self::skip).
+    pub fn accept_divergence(&self, sequence: Sequence) -> Result<(), Error> {
+        let is_divergence = |failure: &Failure| failure.kind == FailureKind::Diverged;
+        self.decide(sequence, "accept", is_divergence, |commands| {
+            commands.accepted_divergences.push(sequence)
+        })
+    }
+
+    fn decide(
+        &self,
+        sequence: Sequence,
+        verb: &str,
+        applies: impl Fn(&Failure) -> bool,
+        allow: impl FnOnce(&mut Commands),
+    ) -> Result<(), Error> {
+        let status = self.status();
+        match &status.failure {
+            _ if !status.leads => Err(CallError::NotLeader.into()),
+            Some(failure) if failure.sequence == Some(sequence) && applies(failure) => {
+                self.recover_after(&status, allow)
+            }
+            other => {
+                let state = other.as_ref().map_or("the service hasn't failed".to_owned(), Failure::to_string);
+                Err(Error::Rejected {
+                    reason: format!("there is nothing to {verb} at sequence {sequence}: {state}"),
+                })
+            }
+        }
+    }
+
+    /// Starts a new recovery of a failed service, for example after you have repaired an effect's target.
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] if the service hasn't failed.
+    pub fn restart(&self) -> Result<(), Error> {
+        let status = self.status();
+        if status.phase != Phase::Failed {
+            return Err(Error::Rejected {
+                reason: "the service hasn't failed, so it needs no restart".to_owned(),
+            });
+        }
+        self.recover_after(&status, |commands| commands.restart = true)
+    }
+
+    /// Gives a command to a failed service, and waits until the next recovery has started.
+    fn recover_after(&self, before: &Status, command: impl FnOnce(&mut Commands)) -> Result<(), Error> {
+        self.0.shared.command(command);
+        self.wait_for(|status| (status.recoveries > before.recoveries).then_some(Ok(())))
+    }
+
+    /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
+    pub fn snapshot(&self) -> Result<SnapshotStatus, Error> {
+        let (shared, before) = (&self.0.shared, self.live_status()?);
+        shared.update(|current| current.status.snapshot_problem = None);
+        shared.command(|commands| commands.snapshot = true);
+        self.wait_for(|status| match status {
+            Status { snapshot: Some(it), .. } if it.next > before.committed => Some(Ok(*it)),
+            Status { failure: Some(failure), .. } => Some(Err(failure.clone().into())),
+            status => status.snapshot_problem.clone().map(|reason| Err(Error::Rejected { reason })),
+        })
+    }
+
+    /// Switches [`Context::version`](crate::Context::version) on all replicas, and returns the sequence from
+    /// which the new version applies. Deploy the new build everywhere first: an older build stops at that
+    /// sequence.
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] if the version is higher than this build's, or lower than the log's.
+    pub fn upgrade(&self, version: u32) -> Result<Sequence, Error> {
+        let Status { version: current, build_version, .. } = self.live_status()?;
+        if !(current..=build_version).contains(&version) {
+            let reason = format!(
+                "cannot upgrade to version {version}: the log has version {current}, and this build has \
+                 version {build_version}"
+            );
+            return Err(Error::Rejected { reason });
+        }
+        let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
+        self.wait_for(|status| match status.processed > receipt.sequence() {
+            _ if receipt.is_lost() => Some(Err(CallError::lost().into())),
+            true => Some(Ok(receipt.sequence())),
+            false => status.failure.clone().map(|failure| Err(failure.into())),
+        })
+    }
+
+    fn live_status(&self) -> Result<Status, Error> {
+        self.wait_until_recovered(self.0.shared.config.timeout)?;
+        let status = self.status();
+        if status.leads { Ok(status) } else { Err(CallError::NotLeader.into()) }
+    }
+
+    fn wait_for<T>(&self, check: impl Fn(&Status) -> Option<Result<T, Error>>) -> Result<T, Error> {
+        let deadline = Instant::now().checked_add(self.0.shared.config.timeout);
+        self.0.shared.wait(deadline, || check(&self.status())).unwrap_or_else(|| {
+            Err(Error::Rejected {
+                reason: "the command hasn't finished yet: check the status later".to_owned(),
+            })
+        })
+    }
+
+    /// Answers the calls in flight, writes a snapshot, and stops the service for all its handles.
+    ///
+    /// # Errors
+    /// Returns the failure, if the service had failed.
+    pub fn stop(&self) -> Result<(), Failure> {
+        self.0.stop(Stop::Graceful).map_or(Ok(()), Err)
+    }
+}
+
+/// For programs that open the streams themselves, such as the server.
+impl<D: Declaration> Service<D> {
+    /// Starts a recovery from these streams, and returns immediately. The service is a standby until
+    /// [`lead`](Self::lead) is called. Create a new output stream at [`first_output`](crate::first_output).
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the service already has streams, or if a thread can't start.
+    pub fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error> {
+        let mut supervisor = lock(&self.0.supervisor);
+        if supervisor.is_some() {
+            return Err(Error::Rejected {
+                reason: "the service is already running: detach it first".to_owned(),
+            });
+        }
+        let (shared, streams) = (Arc::clone(&self.0.shared), Streams { log, outputs });
+        shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
+        let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
+        let spawned = thread.spawn(move || run::supervise(&shared, &streams)).inspect_err(|_| {
+            self.0.shared.update(|it| (it.streams, it.status.phase) = (None, Phase::Detached));
+        });
+        *supervisor = Some(spawned.map_err(disruptor_engine::Error::Thread)?);
+        Ok(())
+    }
+
+    /// Makes this replica the leader. It accepts calls once it has processed the whole log.
+    pub fn lead(&self) {
+        self.0.shared.signals.leads.set(true);
+        self.0.shared.signals.supervisor.wake();
+    }
+
+    /// Stops the service without a snapshot, and drops its handles of the streams. You can attach it again.
+    pub fn detach(&self) {
+        self.0.stop(Stop::Detach);
+    }
+}
+
+impl<D: Declaration> Clone for Service<D> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<D: Declaration> fmt::Debug for Service<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Service").field("name", &D::NAME).field("status", &self.status()).finish()
+    }
+}

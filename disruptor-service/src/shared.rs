@@ -1,0 +1,170 @@
+//! What a service's handles share with its threads. These values outlive a run.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use disruptor_engine::{Stopper, Stream};
+use disruptor_journal::Sequence;
+use disruptor_pipeline::Monitor;
+use event_listener::Listener;
+
+use crate::config::Config;
+use crate::declaration::Declaration;
+use crate::error::CallError;
+use crate::gate::Gate;
+use crate::ports::{Ports, Signals};
+use crate::status::{Phase, Status};
+use crate::sync::lock;
+use crate::wiring::Recipe;
+
+pub(crate) struct Shared<D: Declaration> {
+    pub(crate) config: Config,
+    pub(crate) recipe: Mutex<Recipe<D>>,
+    pub(crate) gate: Arc<Gate<D::Reply>>,
+    pub(crate) signals: Arc<Signals>,
+    pub(crate) commands: Mutex<Commands>,
+    pub(crate) current: Mutex<Current>,
+}
+
+/// The log and the output stream.
+#[derive(Clone, Debug)]
+pub(crate) struct Streams {
+    pub(crate) log: Stream,
+    pub(crate) outputs: Stream,
+}
+
+#[derive(Default)]
+pub(crate) struct Current {
+    pub(crate) status: Status,
+    pub(crate) streams: Option<Streams>,
+    pub(crate) run: Option<Arc<RunHandle>>,
+}
+
+/// What the handles have asked the supervisor to do.
+#[derive(Debug, Default)]
+pub(crate) struct Commands {
+    pub(crate) stop: Option<Stop>,
+    pub(crate) restart: bool,
+    pub(crate) snapshot: bool,
+    /// The sequences at which a failure may be skipped.
+    pub(crate) skips: Vec<Sequence>,
+    /// The sequences at which a divergence may be accepted.
+    pub(crate) accepted_divergences: Vec<Sequence>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// Answer the calls that are committed.
+    Detach,
+    /// Answer all calls in flight, and write a snapshot.
+    Graceful,
+}
+
+/// The parts of a run that other threads use.
+pub(crate) struct RunHandle {
+    pub(crate) ports: Arc<Ports>,
+    pub(crate) monitor: Monitor,
+    pub(crate) stopper: Stopper,
+    pub(crate) requests: Mutex<Requests>,
+}
+
+/// What the feeder has been asked to do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Requests {
+    /// Send a marker through the ring, so that the stages run queries and the collector answers retries.
+    pub(crate) marker: bool,
+    /// Take a snapshot that isn't in the log.
+    pub(crate) snapshot: bool,
+    pub(crate) stop: bool,
+}
+
+impl RunHandle {
+    pub(crate) fn ask(&self, request: impl FnOnce(&mut Requests)) {
+        request(&mut lock(&self.requests));
+        self.stopper.stop();
+    }
+
+    pub(crate) fn send_marker(&self) {
+        self.ask(|requests| requests.marker = true);
+    }
+}
+
+impl<D: Declaration> Shared<D> {
+    pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
+        let (skips, accepted_divergences) = (config.skips.clone(), config.accepted_divergences.clone());
+        let status = Status { build_version: config.version, ..Status::default() };
+        Self {
+            config,
+            recipe: Mutex::new(recipe),
+            gate: Arc::new(Gate::new()),
+            signals: Arc::default(),
+            commands: Mutex::new(Commands { skips, accepted_divergences, ..Commands::default() }),
+            current: Mutex::new(Current { status, ..Current::default() }),
+        }
+    }
+
+    /// Changes the current state, and wakes everyone who waits for a change.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Current)) {
+        change(&mut lock(&self.current));
+        self.gate.changed.notify(usize::MAX);
+    }
+
+    pub(crate) fn command(&self, add: impl FnOnce(&mut Commands)) {
+        add(&mut lock(&self.commands));
+        self.signals.supervisor.wake();
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        let current = lock(&self.current);
+        let mut status = current.status.clone();
+        (status.leads, status.processed) = (self.signals.leads.get(), self.gate.processed());
+        status.committed = current.streams.as_ref().map_or(status.processed, |it| it.log.committed());
+        if let Some(run) = &current.run {
+            status.version = run.ports.version.get() as u32;
+            (status.timers, status.outputs) = (run.ports.timers(), run.ports.outputs.get() as u64);
+        }
+        status
+    }
+
+    /// Returns the current run if its state is recent enough for queries.
+    pub(crate) fn readable_run(&self) -> Result<Arc<RunHandle>, CallError> {
+        let current = lock(&self.current);
+        match (current.status.phase, &current.run) {
+            (Phase::Live, Some(run)) => Ok(Arc::clone(run)),
+            // A new leader must not answer before it has applied everything that the old leader answered.
+            (Phase::Standby, Some(run)) if !self.signals.leads.get() => Ok(Arc::clone(run)),
+            (Phase::Detached, _) => Err(CallError::Closed),
+            _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),
+        }
+    }
+
+    /// Returns the reason why the gate doesn't accept calls.
+    pub(crate) fn refusal(&self) -> CallError {
+        match self.readable_run() {
+            Err(error @ (CallError::Closed | CallError::Failed(_))) => error,
+            _ if !self.signals.leads.get() => CallError::NotLeader,
+            _ if lock(&self.commands).stop.is_some() => CallError::Closed,
+            _ => CallError::Recovering,
+        }
+    }
+
+    /// Waits until `check` returns a value, or until the deadline. `check` runs again whenever the status or
+    /// the processed sequence changes.
+    pub(crate) fn wait<T>(
+        &self,
+        deadline: Option<Instant>,
+        mut check: impl FnMut() -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let listener = self.gate.changed.listen();
+            if let Some(found) = check() {
+                return Some(found);
+            }
+            match deadline {
+                None => listener.wait(),
+                Some(deadline) if Instant::now() < deadline => drop(listener.wait_deadline(deadline)),
+                Some(_) => return None,
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The events of a service's ring.
+
+use disruptor_journal::Sequence;
+
+/// A slot of the ring: the user's event, and the header that the service adds.
+#[derive(Clone, Debug, Default)]
+#[repr(C)]
+#[non_exhaustive]
+pub struct Slot<E> {
+    /// What the slot holds. Stages only read the header.
+    pub header: Header,
+    /// The user's event. It holds stale data unless the slot [is a call](Header::is_call).
+    pub event: E,
+}
+
+impl<E> Slot<E> {
+    /// Creates an unused slot.
+    pub fn new(event: E) -> Self {
+        Self { header: Header::default(), event }
+    }
+}
+
+/// Describes a slot. A slot holds a call, another entry of the log, or a marker that isn't in the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Header {
+    /// The entry's sequence in the log. A marker repeats the sequence of the entry before it.
+    pub(crate) sequence: Sequence,
+    /// Nanoseconds since 1970. The time never decreases from one slot to the next.
+    pub(crate) time: u64,
+    pub(crate) version: u32,
+    pub(crate) flags: u32,
+}
+
+impl Header {
+    /// The slot is an entry of the log. Only entries fire timers, because a replay doesn't see markers.
+    pub(crate) const ENTRY: u32 = 1;
+    pub(crate) const CALL: u32 = 1 << 1;
+    /// The call has an id, so its reply is stored for retries.
+    pub(crate) const HAS_ID: u32 = 1 << 2;
+    pub(crate) const ENDS_BATCH: u32 = 1 << 3;
+    /// The entry was written to fire timers.
+    pub(crate) const TICK: u32 = 1 << 4;
+    /// The entry holds the leader's hashes, which wait in the ports for the collector.
+    pub(crate) const HASHES: u32 = 1 << 5;
+    /// Every stage contributes to a snapshot after it has handled this slot.
+    pub(crate) const SNAPSHOT: u32 = 1 << 6;
+
+    #[inline(always)]
+    pub(crate) fn has(&self, flags: u32) -> bool {
+        self.flags & flags != 0
+    }
+
+    /// Returns the entry's sequence in the log.
+    #[inline(always)]
+    #[must_use]
+    pub fn sequence(&self) -> Sequence {
+        self.sequence
+    }
+
+    /// Returns true if the slot holds an input for the user's stages.
+    #[inline(always)]
+    #[must_use]
+    pub fn is_call(&self) -> bool {
+        self.has(Self::CALL)
+    }
+
+    /// Returns true for the last call of a batch that was read from the log.
+    #[inline(always)]
+    #[must_use]
+    pub fn ends_batch(&self) -> bool {
+        self.has(Self::ENDS_BATCH)
+    }
+}

@@ -1,0 +1,8 @@
+//! Snapshots: the states of all stages at one sequence, with their timers and the stored replies.
+
+mod format;
+mod store;
+
+pub(crate) use format::{Saved, Snapshot};
+pub(crate) use store::Store;
+pub use store::first_output;

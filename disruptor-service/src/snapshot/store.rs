@@ -1,0 +1,117 @@
+//! Keeps the last two snapshots as notes of the log, and holds retention back for them.
+
+use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
+use disruptor_journal::Sequence;
+
+use super::Snapshot;
+use crate::failure::{Failure, FailureKind};
+use crate::outputs::{Produced, Written};
+
+const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
+
+/// Returns the sequence at which a new output stream must start, for
+/// [`Options::first_sequence`](crate::Options::first_sequence). It is 0 unless retention has removed the start
+/// of the log. Outputs then have the same sequences on all replicas.
+///
+/// # Errors
+/// Returns a [`Failure`] if the log or its snapshots can't be read.
+pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
+    if log.first_sequence().map_err(Failure::storage)? == 0 {
+        return Ok(0);
+    }
+    let oldest = candidates(log, &mut None)?.pop();
+    Ok(oldest.map_or(0, |candidate| candidate.produced.count as Sequence))
+}
+
+/// A stored snapshot from which the log can be replayed.
+struct Candidate {
+    note: usize,
+    next: Sequence,
+    produced: Produced,
+    bytes: Vec<u8>,
+}
+
+/// Returns the usable snapshots, the newest first. `problem` reports a damaged snapshot.
+fn candidates(log: &Stream, problem: &mut Option<String>) -> Result<Vec<Candidate>, Failure> {
+    let replayable = log.first_sequence().map_err(Failure::storage)?..=log.next_sequence();
+    let mut candidates = Vec::new();
+    for (note, name) in NOTES.into_iter().enumerate() {
+        let bytes = match log.note(name) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => continue,
+            Err(error @ Error::Damaged { .. }) => {
+                *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
+                continue;
+            }
+            Err(error) => return Err(Failure::storage(error)),
+        };
+        let (cursor, produced, _) = Snapshot::head(&bytes)?;
+        if replayable.contains(&cursor.next) {
+            candidates.push(Candidate { note, next: cursor.next, produced, bytes });
+        }
+    }
+    candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.next));
+    Ok(candidates)
+}
+
+pub(crate) struct Store {
+    log: Stream,
+    /// Retention keeps the log from this position on.
+    hold: Position,
+    /// The note and the position of the newest snapshot. `None` means that the notes must be read again,
+    /// because another leader may have replaced them.
+    newest: Option<(usize, Sequence)>,
+}
+
+impl Store {
+    pub(crate) fn open(log: &Stream) -> Result<Self, Failure> {
+        let first = log.first_sequence().map_err(Failure::storage)?;
+        let hold = log.position(&format!("{HOLD_PREFIX}snapshots"), first).map_err(Failure::storage)?;
+        Ok(Self { log: log.clone(), hold, newest: None })
+    }
+
+    /// Returns the newest snapshot whose outputs are all in the output stream, with its size in bytes. Returns
+    /// `None` if the whole log must be replayed.
+    pub(crate) fn load(
+        &self,
+        written: Written,
+        ignores_snapshots: bool,
+        problem: &mut Option<String>,
+    ) -> Result<Option<(Snapshot, usize)>, Failure> {
+        let candidates = if ignores_snapshots { Vec::new() } else { candidates(&self.log, problem)? };
+        if let Some(found) = candidates.iter().find(|candidate| written.includes(candidate.produced)) {
+            return Ok(Some((Snapshot::decode(&found.bytes)?, found.bytes.len())));
+        }
+        let first = self.log.first_sequence().map_err(Failure::storage)?;
+        match candidates.last() {
+            _ if first == 0 => Ok(None),
+            Some(oldest) => {
+                let reason = "the output stream ends before the oldest snapshot";
+                Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.next))
+            }
+            None => {
+                let cause = problem.as_deref().unwrap_or("there is no usable snapshot");
+                let reason = format!("retention has removed the log before this sequence, and {cause}");
+                Err(Failure::new(FailureKind::Snapshot, reason).at(first))
+            }
+        }
+    }
+
+    /// Replaces the older snapshot. Retention may then remove the log up to the other snapshot.
+    pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
+        let previous = match self.newest {
+            Some(newest) => Some(newest),
+            // A snapshot in an unknown format is only replaced after `ignore_snapshots`.
+            None => candidates(&self.log, &mut None).unwrap_or_default().first().map(|it| (it.note, it.next)),
+        };
+        let note = previous.map_or(0, |(note, _)| 1 - note);
+        self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
+        self.newest = Some((note, next));
+        if let Some((_, previous)) = previous {
+            // After a restart, the log finds the ids of recent calls by reading those calls.
+            self.hold.advance(previous.min(next - self.log.id_window()));
+            self.hold.store().map_err(Failure::storage)?;
+        }
+        Ok(())
+    }
+}

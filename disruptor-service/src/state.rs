@@ -1,0 +1,33 @@
+//! The state of a stage.
+
+use disruptor_journal::BoxError;
+
+use crate::context::Context;
+
+/// The state of a stage that is declared with `{ state: Type }`.
+///
+/// The stage must be deterministic: the same inputs must produce the same state, replies and outputs. So take
+/// time, ids and random numbers from the [`Context`], and never depend on the iteration order of a `HashMap`.
+///
+/// To take a snapshot, the stage clones its state, and another thread saves the clone. A clone must therefore
+/// share no mutable data with the original. The stage pauses for as long as `clone` takes.
+pub trait State: Clone + Send + 'static {
+    /// Appends the whole state. Equal states must produce equal bytes, because replicas compare hashes of
+    /// these bytes.
+    ///
+    /// # Errors
+    /// After an error, the service keeps running without the new snapshot, and reports the error in its status.
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError>;
+
+    /// Restores the state from bytes that this build or an older build has saved. `self` is a clone of the
+    /// value that the service was started with.
+    ///
+    /// # Errors
+    /// An error stops the service.
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError>;
+
+    /// Called when a [timer](Context::set_timer) of this stage is due.
+    fn on_timer(&mut self, id: u64, context: &mut Context) {
+        let _ = (id, context);
+    }
+}

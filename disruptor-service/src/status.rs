@@ -1,0 +1,77 @@
+//! What a service reports about itself.
+
+use std::time::{Duration, SystemTime};
+
+use disruptor_journal::Sequence;
+
+use crate::decisions::Skip;
+use crate::failure::Failure;
+
+/// What a service is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    /// The service has no log: it hasn't started, or it has been stopped.
+    #[default]
+    Detached,
+    /// The service is loading a snapshot or replaying its log. Calls and queries wait.
+    Recovering,
+    /// The service follows a leader's log, and answers queries.
+    Standby,
+    /// The service answers calls and queries.
+    Live,
+    /// A [failure](Status::failure) has stopped the service.
+    Failed,
+}
+
+/// The state of a service at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// What the service is doing.
+    pub phase: Phase,
+    /// True if this replica is the leader, whatever its phase.
+    pub leads: bool,
+    /// The stages have handled every entry below this sequence. Effects may be further behind.
+    pub processed: Sequence,
+    /// Every entry below this sequence is committed to the log.
+    pub committed: Sequence,
+    /// The sequence at which the latest recovery started to replay.
+    pub recovery_from: Sequence,
+    /// The sequence at which the latest recovery ends.
+    pub recovery_to: Sequence,
+    /// The number of recoveries that this process has started.
+    pub recoveries: u64,
+    /// The version that the log has been upgraded to.
+    pub version: u32,
+    /// The highest version that this build implements.
+    pub build_version: u32,
+    /// The number of pending timers.
+    pub timers: usize,
+    /// The number of outputs since the start of the log.
+    pub outputs: u64,
+    /// The latest snapshot that this process has loaded or written.
+    pub snapshot: Option<SnapshotStatus>,
+    /// The number of snapshots that this process has written.
+    pub snapshots: u64,
+    /// Why the latest snapshot couldn't be written, or why recovery ignored a snapshot.
+    pub snapshot_problem: Option<String>,
+    /// What the operator has skipped.
+    pub skips: Vec<Skip>,
+    /// Why the service has stopped.
+    pub failure: Option<Failure>,
+}
+
+/// Describes a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotStatus {
+    /// The snapshot includes every entry below this sequence.
+    pub next: Sequence,
+    /// The time of the last entry that the snapshot includes.
+    pub time: SystemTime,
+    /// The size of the snapshot.
+    pub bytes: usize,
+    /// The longest time that a stage spent cloning its state. It is zero for a snapshot that was loaded.
+    pub pause: Duration,
+}

@@ -1,0 +1,57 @@
+//! Small helpers for threads and clocks.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Locks a mutex. The user's code never runs under the service's locks, so poisoning leaves the data valid.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Wakes one thread. If the thread isn't waiting, its next wait returns immediately.
+#[derive(Debug, Default)]
+pub(crate) struct Waker {
+    is_woken: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl Waker {
+    pub(crate) fn wake(&self) {
+        if !std::mem::replace(&mut *lock(&self.is_woken), true) {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(crate) fn wait(&self, timeout: Duration) {
+        let waited = self.changed.wait_timeout_while(lock(&self.is_woken), timeout, |is_woken| !*is_woken);
+        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+/// Runs the user's code, and turns a panic into a description that starts with "panicked".
+#[inline(always)]
+pub(crate) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(describe_panic)
+}
+
+#[cold]
+fn describe_panic(payload: Box<dyn Any + Send>) -> String {
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+    text.map_or_else(|| "panicked".to_owned(), |text| format!("panicked: {text}"))
+}
+
+/// Converts a time to nanoseconds since 1970. Times outside the range of `u64` are clamped.
+pub(crate) fn nanos(time: SystemTime) -> u64 {
+    duration_nanos(time.duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+pub(crate) fn duration_nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn time(nanos: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_nanos(nanos)
+}
