@@ -16,6 +16,10 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
+/// A state of this size is identified by its sequence alone. Small notes often change while the sequence stays
+/// the same.
+const LARGE_STATE_BYTES: usize = 256 << 10;
+
 /// The checkpoint: the replication state that survives a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Place {
@@ -51,6 +55,10 @@ pub(crate) struct Place {
     /// The position of each consumer, as the log has it.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
+    /// The consumers whose last state in the log is large, with that state's sequence. A new leader doesn't
+    /// send these states again, which would slow down its first commits.
+    #[serde(default)]
+    pub(crate) large_states: BTreeMap<String, Sequence>,
     /// How many of this replica's dead letters, counting from the oldest, are known to be in the log.
     #[serde(default)]
     pub(crate) dead_letters: Sequence,
@@ -133,13 +141,28 @@ impl Place {
             Record::Progress(consumers) => {
                 self.positions.extend(consumers.iter().map(|it| (it.consumer.clone(), it.position)));
             }
-            Record::Extension(Extension::Removed(consumer)) => drop(self.positions.remove(consumer)),
+            Record::Extension(Extension::Removed(consumer)) => {
+                self.positions.remove(consumer);
+                self.large_states.remove(consumer);
+            }
+            Record::State(part) if part.offset + part.bytes.len() == part.total => {
+                self.set_state(&part.consumer, part.next, part.total);
+            }
             Record::Extension(Extension::DeadLetter(part)) => {
                 if self.is_leader() && part.offset + part.bytes.len() == part.total {
                     self.dead_letters = self.dead_letters.max(part.next + 1);
                 }
             }
             Record::Handover { .. } | Record::State(_) => {}
+        }
+    }
+
+    /// Records that the log has this state of a consumer.
+    fn set_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
+        if bytes >= LARGE_STATE_BYTES {
+            self.large_states.insert(consumer.to_owned(), next);
+        } else {
+            self.large_states.remove(consumer);
         }
     }
 

@@ -3,7 +3,7 @@
 use disruptor_cluster::replication::{Consistency, Readiness, Role};
 use testkit::{LONG, until, within};
 
-use crate::nodes::Node;
+use crate::nodes::{Node, random};
 use crate::servers::Server;
 
 #[test]
@@ -60,5 +60,28 @@ fn a_barred_node_only_votes_and_a_node_that_is_not_ready_leads_as_a_last_resort(
         first.resume(&server);
         first.wait_to_lead();
         assert_eq!(first.events(), ["1"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_new_leader_does_not_send_a_large_note_again() {
+    within("a new leader does not send a large note again", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = Server::start(scratch.path());
+        server.keep = 64 << 20;
+        let mut first = Node::start(&server, &scratch, "a", Consistency::Quorum);
+        first.wait_to_lead();
+        let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
+        let large = random(1 << 20);
+        first.stream().save_note("large", large.as_bytes()).expect("saved");
+        until("the standby has the note", || second.stream().note("large").expect("readable").is_some());
+
+        first.kill();
+        second.wait_to_lead();
+        // This note is sent after all older notes.
+        second.stream().save_note("small", b"1").expect("saved");
+        assert!(second.stream().wait_for_notes(LONG));
+        assert!(server.log_info().state.bytes < 3 << 19);
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::stream::Stream;
+use async_nats::jetstream::stream::{Info, Stream};
 use futures_util::StreamExt;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::Nats;
@@ -63,10 +63,10 @@ impl Server {
         });
     }
 
-    /// Returns the bytes that the log of `orders` may have.
-    pub(crate) fn log_limit(&self) -> i64 {
+    /// Returns the settings and the size of the log of `orders`.
+    pub(crate) fn log_info(&self) -> Info {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        runtime.block_on(self.open_log()).1.cached_info().config.max_bytes
+        runtime.block_on(self.open_log()).1.cached_info().clone()
     }
 
     async fn open_log(&self) -> (Context, Stream) {

@@ -140,7 +140,7 @@ fn a_state_that_is_too_large_for_the_log_is_a_problem() {
         server.keep = 1 << 20;
         node.resume(&server);
         node.wait_to_lead();
-        assert_eq!(server.log_limit(), 1 << 20);
+        assert_eq!(server.log_info().config.max_bytes, 1 << 20);
         check_state(&Node::start(&server, &scratch, "b", Consistency::Quorum), &state, 1);
     });
 }

@@ -32,6 +32,7 @@
 //! ```
 
 mod cut;
+mod mirror;
 mod progress;
 mod source;
 mod target;
@@ -39,6 +40,7 @@ mod target;
 pub use crate::stream::notes::NoteWatch;
 pub use crate::stream::window::Batch;
 pub use cut::cut;
+pub use mirror::Mirror;
 pub use progress::{Progress, SavedState};
 pub use source::Source;
 pub use target::Replica;

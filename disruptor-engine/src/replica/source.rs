@@ -244,6 +244,14 @@ impl Source {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
+    /// Makes [`new_states`](Self::new_states) leave out a consumer's current state if that state was saved at
+    /// `next`. Call this for a state that the replicas already have.
+    pub fn skip_state(&mut self, consumer: &str, next: Sequence) {
+        if let Some(named) = self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next)) {
+            self.told_states.insert(consumer.to_owned(), named.saves());
+        }
+    }
+
     /// Returns the states that consumers have saved since the last call. The first call returns all states.
     ///
     /// # Errors
@@ -272,7 +280,7 @@ impl Source {
     }
 }
 
-fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
+pub(super) fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
     Ok(named.load_snapshot()?.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
 }
 

@@ -162,6 +162,8 @@ impl Node {
         let (term, now) = (place.term.clone().expect("the log names this node"), Instant::now());
         source.seek(place.next);
         source.resume_progress(place.positions.clone());
+        // After a rebuild, the standbys get all states with the snapshot from which they resume.
+        place.large_states.iter().for_each(|(consumer, next)| source.skip_state(consumer, *next));
         if self.is_quorum() {
             source.hold(MAX_PENDING_EVENTS);
         }

@@ -1,0 +1,84 @@
+//! Copies the consumers of a stream whose events aren't replicated.
+
+use std::sync::Arc;
+
+use disruptor_runtime::Sequence;
+
+use super::source::saved_state;
+use super::{Progress, SavedState};
+use crate::registry::Named;
+use crate::stream::StreamCore;
+use crate::{Error, Stream};
+
+/// If a consumer's outcomes exceed this size, only the outcomes that a downstream consumer still needs are
+/// exported.
+const MAX_OUTCOME_BYTES: usize = 64 << 10;
+
+/// Exports and imports the named consumers of a stream. Use it if each machine computes the same events with
+/// the same sequences, and the consumers run on one machine at a time.
+#[derive(Debug)]
+pub struct Mirror(Arc<StreamCore>);
+
+impl Mirror {
+    /// Creates the mirror of this stream's consumers.
+    #[must_use]
+    pub fn new(stream: &Stream) -> Self {
+        Self(Arc::clone(stream.core()))
+    }
+
+    /// Returns the progress of every consumer.
+    #[must_use]
+    pub fn progress(&self) -> Vec<Progress> {
+        let all = self.0.consumers.all();
+        let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
+        let export = |named: &Arc<Named>| {
+            let is_short = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?.0.len() <= MAX_OUTCOME_BYTES;
+            let from = if is_short { 0 } else { slowest };
+            let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
+            Some(Progress { consumer: named.name.clone(), from, position, outcomes })
+        };
+        all.iter().filter_map(export).collect()
+    }
+
+    /// Returns a number that changes whenever a consumer saves its state, or a note is saved.
+    #[must_use]
+    pub fn saves(&self) -> u64 {
+        self.0.consumers.all().iter().map(|named| named.saves()).sum()
+    }
+
+    /// Returns the saved states of all consumers, and the notes.
+    ///
+    /// # Errors
+    /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
+    pub fn states(&self) -> Result<Vec<SavedState>, Error> {
+        self.0.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
+    }
+
+    /// Stores the progress of another machine's consumer, unless a consumer with that name is reading here.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the progress can't be stored.
+    pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
+        let named = self.0.consumers.get_or_add(&progress.consumer)?;
+        if !named.is_read() {
+            named.import(progress.from, progress.position, &progress.outcomes)?;
+            named.store()?;
+            self.0.has_moved(&named, progress.position);
+            self.0.update_retention();
+        }
+        Ok(())
+    }
+
+    /// Stores a note or the state of another machine's consumer, unless a consumer with that name is reading
+    /// here. Apply the progress first: a state that is ahead of its consumer's position is ignored.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the state can't be stored.
+    pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
+        let named = self.0.consumers.get_or_add(&state.consumer)?;
+        if named.is_read() || named.position().is_some_and(|position| position < state.next) {
+            return Ok(());
+        }
+        named.save_snapshot(state.next, &state.bytes)
+    }
+}
