@@ -57,7 +57,7 @@ pub use failure::{Failure, FailureKind};
 pub use pending::{Answer, Pending};
 pub use request::Request;
 pub use service::Service;
-pub use snapshot::first_output;
+pub use snapshot::{first_output, first_output_for};
 pub use state::State;
 pub use status::{Phase, SnapshotStatus, Status};
 

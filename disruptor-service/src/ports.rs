@@ -57,6 +57,8 @@ pub(crate) struct EffectPort {
     pub(crate) stage: usize,
     /// The effect has handled every entry below this position. A simulation has no stored position.
     pub(crate) position: Option<Position>,
+    /// True on a standby while the leader runs a build without this effect.
+    pub(crate) is_unknown_to_leader: Flag,
     /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
     pub(crate) error: Mutex<Option<Failure>>,
 }

@@ -327,6 +327,17 @@ impl<D: Declaration> Service<D> {
         Ok(())
     }
 
+    /// Returns false if this replica has diverged, unless [`Builder::accept_divergence`](crate::Builder::accept_divergence)
+    /// allows that divergence. Other failures affect all replicas alike, and a leader must record their skips.
+    #[must_use]
+    pub fn may_lead(&self) -> bool {
+        let diverged_at = match &lock(&self.0.shared.current).status.failure {
+            Some(Failure { kind: FailureKind::Diverged, sequence: Some(sequence), .. }) => *sequence,
+            _ => return true,
+        };
+        lock(&self.0.shared.commands).accepted_divergences.contains(&diverged_at)
+    }
+
     /// Makes this replica the leader. It accepts calls once it has processed the whole log.
     pub fn lead(&self) {
         self.0.shared.signals.leads.set(true);

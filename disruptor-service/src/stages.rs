@@ -241,9 +241,14 @@ impl Effect {
     /// call is still in the ring, so this replica runs the effect without a replay.
     #[inline(never)]
     fn wait_for_leader(&mut self, sequence: Sequence) -> HandlerResult {
-        let position = self.ports.effects[self.port].position.as_ref();
+        let port = &self.ports.effects[self.port];
+        let position = port.position.as_ref();
         loop {
             self.leads = self.ports.signals.leads.get();
+            // A new effect starts with the first call after a replica with that effect takes over.
+            if !self.leads && port.is_unknown_to_leader.get() {
+                position.inspect(|position| position.advance(sequence + 1));
+            }
             self.next = self.next.max(position.map_or(0, Position::get));
             if self.leads || sequence < self.next {
                 return Ok(());

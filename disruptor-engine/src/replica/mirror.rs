@@ -8,7 +8,7 @@ use super::source::saved_state;
 use super::{Progress, SavedState};
 use crate::registry::Named;
 use crate::stream::StreamCore;
-use crate::{Error, Stream};
+use crate::{Error, HOLD_PREFIX, Stream};
 
 /// If a consumer's outcomes exceed this size, only the outcomes that a downstream consumer still needs are
 /// exported.
@@ -29,7 +29,9 @@ impl Mirror {
     /// Returns the progress of every consumer.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
-        let all = self.0.consumers.all();
+        let mut all = self.0.consumers.all();
+        // Each machine decides for itself which events it retains.
+        all.retain(|named| !named.name.starts_with(HOLD_PREFIX));
         let slowest = all.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         let export = |named: &Arc<Named>| {
             let is_short = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?.0.len() <= MAX_OUTCOME_BYTES;

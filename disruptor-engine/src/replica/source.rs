@@ -247,7 +247,9 @@ impl Source {
     /// Makes [`new_states`](Self::new_states) leave out a consumer's current state if that state was saved at
     /// `next`. Call this for a state that the replicas already have.
     pub fn skip_state(&mut self, consumer: &str, next: Sequence) {
-        if let Some(named) = self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next)) {
+        if let Some(named) =
+            self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next))
+        {
             self.told_states.insert(consumer.to_owned(), named.saves());
         }
     }

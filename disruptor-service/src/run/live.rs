@@ -8,6 +8,7 @@ use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
+use super::effects;
 use super::recover::{EFFECT_PREFIX, position_name};
 use crate::declaration::Declaration;
 use crate::entry::Entry;
@@ -120,6 +121,7 @@ impl<D: Declaration> Run<D> {
             (*leads, *target) = (true, self.log.next_sequence());
             self.shared.update(|it| (it.status.phase, it.status.recovery_to) = (Phase::Recovering, *target));
         }
+        effects::compare::<D>(&self.log, ports);
         // If the log's disk has failed since then, the log may be shorter.
         *target = self.log.next_sequence().min(*target);
         ports.wake_at_sequence.set(*target);
@@ -149,6 +151,7 @@ impl<D: Declaration> Run<D> {
         }
         gate.accept_calls(true);
         self.shared.update(|current| current.status.phase = Phase::Live);
+        effects::announce::<D>(&self.log).unwrap_or_else(|failure| ports.fail(failure));
         // The position of an effect that this build doesn't have would hold back retention forever.
         let own: Vec<_> = ports.effects.iter().map(|it| position_name(D::STAGES[it.stage].name)).collect();
         for consumer in self.log.consumers() {

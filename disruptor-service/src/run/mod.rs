@@ -9,6 +9,7 @@
 //! | feeder | reads committed entries from the log into the ring |
 //! | snapshots | saves the frozen states |
 
+mod effects;
 mod feeder;
 mod live;
 mod recover;

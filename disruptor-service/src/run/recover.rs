@@ -15,7 +15,7 @@ use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
 use crate::failure::Failure;
 use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
-use crate::ports::{EffectPort, Ports};
+use crate::ports::{EffectPort, Flag, Ports};
 use crate::replies::Replies;
 use crate::sequencer::{Cursor, Sequencer, check_version};
 use crate::shared::{RunHandle, Shared, Streams};
@@ -130,6 +130,7 @@ fn effects<D: Declaration>(log: &Stream) -> Result<Vec<EffectPort>, Failure> {
         .map(|(stage, info)| {
             let position = log.position(&position_name(info.name), log.next_sequence());
             Ok(EffectPort {
+                is_unknown_to_leader: Flag::default(),
                 stage,
                 position: Some(position.map_err(Failure::storage)?),
                 error: Mutex::default(),

@@ -5,4 +5,4 @@ mod store;
 
 pub(crate) use format::{Saved, Snapshot};
 pub(crate) use store::Store;
-pub use store::first_output;
+pub use store::{first_output, first_output_for};

@@ -23,6 +23,16 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     Ok(oldest.map_or(0, |candidate| candidate.produced.count as Sequence))
 }
 
+/// Like [`first_output`], for a new replica that only needs the outputs from the sequence `needed` on. The
+/// replica can then start from the newest snapshot before that output, instead of replaying the whole log.
+///
+/// # Errors
+/// Fails like [`first_output`].
+pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Failure> {
+    let mut counts = candidates(log, &mut None)?.into_iter().map(|it| it.produced.count as Sequence);
+    counts.find(|count| *count <= needed).map_or_else(|| first_output(log), Ok)
+}
+
 /// A stored snapshot from which the log can be replayed.
 struct Candidate {
     note: usize,
