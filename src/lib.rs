@@ -61,5 +61,14 @@ pub mod __private {
     pub use disruptor_macros::{declare, declare_for_editor, expand, expand_for_editor};
     pub use disruptor_runtime::__private::*;
 
+    pub use crate::__disruptor_without_services as if_services;
+
     pub mod words;
+}
+
+/// Keeps the second of two groups of items. `disruptor-service` has a macro that keeps the first group.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __disruptor_without_services {
+    ({ $($with:tt)* } else { $($without:tt)* }) => { $($without)* };
 }

@@ -19,6 +19,12 @@ pub trait Declaration: 'static {
     /// The graph as declared.
     const TOPOLOGY: &'static Topology;
 
+    /// Creates the event of a slot.
+    fn event() -> Self::Event;
+
+    /// Gives every field that a stage writes, except the input and the reply, its value in `initial`.
+    fn reset(event: &mut Self::Event, initial: &Self::Event);
+
     /// Returns the input field.
     fn input(event: &mut Self::Event) -> &mut Self::Input;
 

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `builder`, `service`, `request`, `pending`, `status` | what programs call |
 //! | `state`, `context`, `timers` | what a stage with state implements and uses |
-//! | `declaration`, `wiring`, `slot`, `stages`, `ports` | how the declared stages connect to the service |
+//! | `declaration`, `expansion`, `wiring`, `slot`, `stages`, `ports` | how the declared stages connect to the service |
 //! | `entry`, `sequencer`, `decisions`, `snapshot` | what is stored, and how it becomes slots and states |
 //! | `gate` | admits calls to the log, and remembers who waits for each reply |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
@@ -22,6 +22,7 @@ mod decisions;
 mod declaration;
 mod entry;
 mod error;
+mod expansion;
 mod failure;
 mod fields;
 mod gate;
@@ -51,6 +52,7 @@ pub use decisions::Skip;
 pub use declaration::{Declaration, Keeps, StageInfo, StageKind};
 pub use disruptor_engine::{Options, Retention, Start, Stream};
 pub use disruptor_journal::{BoxError, Decode, Encode, Encoder, Sequence};
+pub use disruptor_pipeline::Elsewhere;
 pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
@@ -76,16 +78,10 @@ pub mod __private {
 
     pub use crate::json::{from_json, to_json};
 
+    pub use crate::__disruptor_with_services as if_services;
+
     /// What the expansion of a service needs.
     pub mod service {
-        pub use disruptor_pipeline::HandlerResult;
-
-        pub use crate::collector::Collector;
-        pub use crate::slot::{Header, Slot};
-        pub use crate::stages::{Effect, Plain, Returns, Stateful};
-        pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
-        pub use crate::{
-            Builder, Context, Declaration, Failure, Keeps, Service, StageInfo, StageKind, State,
-        };
+        pub use crate::expansion::*;
     }
 }

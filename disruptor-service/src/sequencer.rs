@@ -22,18 +22,19 @@ impl Cursor {
     pub(crate) const START: Self = Self { next: 0, time: 0, version: 1 };
 }
 
-#[derive(Debug)]
-pub(crate) struct Sequencer {
+pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// The highest version that this build implements.
     build: u32,
     /// The skipped inputs, in ascending order.
     skipped: Vec<Sequence>,
+    /// An event that no stage has seen.
+    initial: D::Event,
 }
 
-impl Sequencer {
+impl<D: Declaration> Sequencer<D> {
     pub(crate) fn new(cursor: Cursor, build: u32, skipped: Vec<Sequence>) -> Self {
-        Self { cursor, build, skipped }
+        Self { cursor, build, skipped, initial: D::event() }
     }
 
     /// Returns the header of a slot that isn't in the log.
@@ -44,7 +45,7 @@ impl Sequencer {
 
     /// Fills a slot with the entry that was written at `time`. After an error, the slot's header is stale.
     #[inline]
-    pub(crate) fn fill<D: Declaration>(
+    pub(crate) fn fill(
         &mut self,
         slot: &mut Slot<D::Event>,
         (sequence, time): (Sequence, u64),
@@ -53,7 +54,8 @@ impl Sequencer {
         let flags = match entry {
             Entry::Call { input, has_id } if self.skipped.binary_search(&sequence).is_err() => {
                 let decoded = catch(|| {
-                    // A stage that doesn't write the reply must not pass on the reply of the slot's last call.
+                    // A replay puts the call into another slot, so nothing may remain of the slot's last call.
+                    D::reset(&mut slot.event, &self.initial);
                     *D::reply(&mut slot.event) = D::Reply::default();
                     D::input(&mut slot.event).decode(input)
                 });

@@ -106,6 +106,10 @@ pub mod settings {
     ///
     /// Default: nothing. Example: `clear: |trade| trade.order = None;`
     pub const clear: Word = Word;
+    /// The field that a call returns, and its type; this setting makes the pipeline a service.
+    ///
+    /// Default: not a service. Example: `reply: result: Outcome;`
+    pub const reply: Word = Word;
 }
 
 /// The options of a stage.
@@ -153,6 +157,14 @@ pub mod options {
     ///
     /// Default: the stage has its own thread and handler. Example: `poll: release`
     pub const poll: Word = Word;
+    /// In a service: the type of the stage's state, which snapshots store and recovery restores.
+    ///
+    /// Default: the stage has no state. Example: `state: Ledger`
+    pub const state: Word = Word;
+    /// In a service: the stage acts on the outside world, so recovery skips the calls that it has handled.
+    ///
+    /// Default: recovery runs the stage again. Example: `effect`
+    pub const effect: Word = Word;
 }
 
 /// The words of an argument list.
@@ -163,6 +175,9 @@ pub mod arguments {
     pub const sequence: Sequence = 0;
     /// True for the last event that is currently available: the moment to flush or to send buffered output.
     pub const end_of_batch: bool = true;
+    /// In a state stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers and
+    /// outputs. A replay gets the same values.
+    pub const context: super::Word = super::Word;
 }
 
 /// The words of the setting `producers`.

@@ -20,7 +20,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
 use code::code;
 
-use super::{errors, named};
+use super::{errors, named, service};
 
 /// Generates the code of a declaration for an editor. `written` contains each clause without its `;`, and
 /// each chain.
@@ -56,6 +56,9 @@ pub fn for_editor(
     if let Some(named) = &body.named {
         let words =
             code("$0 fn disruptor_words() { $1 $2 $3 } $4", &[&imports, &clauses, &uses, &errors, &names]);
+        if body.is_service() {
+            return service::for_editor(crate_path, &body, &plan, &report, &words);
+        }
         return named::for_editor(named, &body, &plan, &words);
     }
     let value = tail::value(&context, &plan);
@@ -144,6 +147,7 @@ impl Context<'_> {
         let clause = clauses(self.body).get(&name.to_string());
         match &self.body.named {
             Some(named) if named.handler_fields.contains(name) => HandlerSource::Field,
+            _ if self.body.is_log_stage(name) => HandlerSource::Clause,
             _ if clause
                 .is_some_and(|clause| clause.handler.is_some() || clause.has_error || clause.is_polled()) =>
             {
@@ -168,13 +172,7 @@ enum HandlerSource {
 /// Generates a variable of the event type. `value` is the value of the setting `event`: `Type = value`.
 fn slot(value: &[TokenTree]) -> TokenStream {
     let equals = position(value, &|token| is_punct(token, '=')).unwrap_or(value.len());
-    let kind: TokenStream = value[..equals].iter().cloned().collect();
-    let kind = match value[..equals].last() {
-        None => code("_", &[]),
-        // `Type` doesn't exist, but editors don't report unknown types.
-        Some(last) if is_punct(last, ':') => code("$0 Type", &[&kind]),
-        Some(_) => kind,
-    };
+    let kind = completed_type(&value[..equals]);
     let first = value.get(equals + 1..).map(|value| code("let _ = || $0;", &[&completed(value)]));
     code("let __slot = __words::slot::<$0>(); let __handlers = (); $1", &[&kind, &first])
 }
@@ -183,12 +181,14 @@ fn slot(value: &[TokenTree]) -> TokenStream {
 fn setting(name: &Ident, value: &[TokenTree]) -> TokenStream {
     match name.to_string().as_str() {
         "event" => TokenStream::new(),
-        "input" => {
+        "input" | "reply" => {
+            let colon = position(value, &|token| is_punct(token, ':')).unwrap_or(value.len());
+            let (value, kind) = (&value[..colon], value.get(colon + 1..).map(type_statement));
             let mut fields = TokenStream::new();
             for field in value.iter().filter(|token| !matches!(token, TokenTree::Punct(_))) {
                 fields.extend(code("let _ = &__slot.$0;", &[field]));
             }
-            code("$0 let _ = &__slot;", &[&fields])
+            code("$0 let _ = &__slot; $1", &[&fields, &kind])
         }
         "clear" => statement("__words::changes(&*__slot, $0);", value),
         name => value_statement(name, value),
@@ -253,6 +253,7 @@ fn value_statement(name: &str, value: &[TokenTree]) -> TokenStream {
         "wait" | "producer_wait" => "waits",
         "on_error" => "policies",
         "producers" | "overflow" | "poll" | "cores" => name,
+        "state" => return type_statement(value),
         _ => return statement("let _ = $0;", value),
     };
     let inside = match value {
@@ -282,6 +283,22 @@ fn is_word(scope: &str, word: &str) -> bool {
         _ => return word == "single" || word == "multi",
     };
     table.iter().any(|(known, _)| *known == word)
+}
+
+/// Generates a statement with a type, which may be half typed.
+fn type_statement(kind: &[TokenTree]) -> TokenStream {
+    code("let _ = None::<$0>;", &[&completed_type(kind)])
+}
+
+/// Completes a half-typed type.
+fn completed_type(written: &[TokenTree]) -> TokenStream {
+    let kind: TokenStream = written.iter().cloned().collect();
+    match written.last() {
+        None => code("_", &[]),
+        // `Type` doesn't exist, but editors don't report unknown types.
+        Some(last) if is_punct(last, ':') => code("$0 Type", &[&kind]),
+        Some(_) => kind,
+    }
 }
 
 /// Generates a statement from a template with this value.

@@ -23,6 +23,7 @@ mod named;
 mod pick;
 mod poll;
 mod progress_words;
+mod service;
 mod share;
 mod stages;
 #[cfg(test)]
@@ -32,7 +33,7 @@ mod value;
 pub use editor::for_editor;
 pub use named::named_types;
 
-use disruptor_syntax::{Body, Declaration, ExpansionPlan, Report};
+use disruptor_syntax::{Body, Declaration, ExpansionPlan, Location, Report};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -43,6 +44,9 @@ pub fn expansion(crate_path: &TokenStream, declaration: Declaration) -> TokenStr
     let Declaration { mut body, mut plan, report } = declaration;
     plan.is_valid &= report.is_empty();
     named::take_handlers_from_fields(&mut body, &plan);
+    if body.is_service() {
+        return service::expansion(crate_path, body, &plan, &report);
+    }
     let mut messages = errors(&report);
     if report.is_empty() && body.named.is_none() {
         messages.extend(warnings(&report));
@@ -92,11 +96,17 @@ fn errors(report: &Report) -> TokenStream {
     let name = local("error");
     let mut errors = TokenStream::new();
     for (place, text) in report.errors() {
-        let head = quote_spanned!(place.first()=> ::core::compile_error!);
-        let body = quote_spanned!(place.last()=> { #text });
-        errors.extend(if errors.is_empty() { quote!(let #name = #head #body;) } else { quote!(#head #body) });
+        let error = error(place, text);
+        errors.extend(if errors.is_empty() { quote!(let #name = #error;) } else { error });
     }
     errors
+}
+
+/// Returns a call of `compile_error!` that rustc reports at this location.
+fn error(place: Location, text: &str) -> TokenStream {
+    let head = quote_spanned!(place.first()=> ::core::compile_error!);
+    let body = quote_spanned!(place.last()=> { #text });
+    quote!(#head #body)
 }
 
 /// Returns the warnings as statements. On stable Rust, a macro can warn only through the use of a deprecated

@@ -9,11 +9,12 @@ use quote::{format_ident, quote};
 
 use super::function::{binding, binding_trait};
 use super::stages::{self, ReturnedHandlers};
-use super::{bind, paired, poll, progress_words, value};
+use super::{bind, paired, poll, progress_words, service, value};
 
 /// Adds a struct field for each handler that isn't defined in the declaration, and moves the ring size to a
 /// constant.
 pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
+    let is_service = body.is_service();
     let Some(named) = &mut body.named else { return };
     // Many types contain the ring size. A constant keeps the user's expression in one place.
     if let Some(ring) = &mut body.settings.ring {
@@ -22,6 +23,12 @@ pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
     }
     for stage in &plan.stages {
         let known = body.stages.iter_mut().find(|clause| clause.name == stage.name);
+        if is_service {
+            if known.is_some_and(|clause| service::is_field(clause)) {
+                named.handler_fields.push(stage.name.clone());
+            }
+            continue;
+        }
         if stage.polled.is_some() || known.as_ref().is_some_and(|clause| clause.handler.is_some()) {
             continue;
         }
@@ -39,21 +46,21 @@ pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
 type Bounds = (Vec<Ident>, TokenStream);
 
 /// A handler that the program passes when it creates the pipeline.
-struct Field<'a> {
-    name: &'a Ident,
+pub(super) struct Field<'a> {
+    pub(super) name: &'a Ident,
     /// The type parameter's name in the public struct, where it can't clash with the user's types.
     readable_type: Ident,
     /// The type parameter's name in all other places, chosen to avoid clashes.
-    kind: Ident,
+    pub(super) kind: Ident,
     /// The index of the stage in the plan.
-    id: usize,
-    clause: &'a StageClause,
+    pub(super) id: usize,
+    pub(super) clause: &'a StageClause,
 }
 
 /// Generates the types of a named pipeline. Everything else is in a `const _: () = { … };` beside them.
 #[must_use]
 pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream {
-    let Declaration { mut body, mut plan, .. } = declaration;
+    let Declaration { mut body, mut plan, report } = declaration;
     // An editor finds the definition of a field in the stage's clause, if it has one.
     for stage in &mut plan.stages {
         if let Some(clause) = clauses(&body).get(&stage.name.to_string()) {
@@ -61,9 +68,15 @@ pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenS
         }
     }
     take_handlers_from_fields(&mut body, &plan);
-    body.named
-        .as_ref()
-        .map_or_else(TokenStream::new, |named| types(crate_path, named, &plan, &fields(named, &body, &plan)))
+    let Some(named) = &body.named else { return TokenStream::new() };
+    let fields = fields(named, &body, &plan);
+    let structure = structure(named, &fields);
+    let aliases = if body.is_service() {
+        service::alias(crate_path, named, &fields, &report)
+    } else {
+        aliases(crate_path, named, &plan, &fields)
+    };
+    quote!(#structure #aliases)
 }
 
 /// Generates everything for a named pipeline except its types.
@@ -108,18 +121,29 @@ pub(super) fn for_editor(
     quote!(#words #implementation)
 }
 
-/// Generates the struct of the handlers and the aliases for the types of the running pipeline.
-fn types(
+/// Generates the struct of the handlers.
+fn structure(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
+    let NamedPipeline { attributes, visibility, name, .. } = named;
+    let (mut kinds, mut declared) = (vec![], vec![]);
+    for Field { name, readable_type: kind, clause, .. } in fields {
+        let what = if clause.options.state.is_some() { "initial state" } else { "handler" };
+        let doc = format!("The {what} of the stage `{}`.", name.to_string().trim_start_matches("r#"));
+        declared.push(quote!(#[doc = #doc] pub #name: #kind));
+        kinds.push(kind);
+    }
+    quote!(#attributes #visibility struct #name<#(#kinds),*> { #(#declared),* })
+}
+
+/// Generates the aliases for the types of the running pipeline.
+fn aliases(
     crate_path: &TokenStream,
     named: &NamedPipeline,
     plan: &ExpansionPlan,
     fields: &[Field<'_>],
 ) -> TokenStream {
-    let NamedPipeline { attributes, visibility, name, .. } = named;
-    let (mut kinds, mut declared, mut units) = (vec![], vec![], vec![]);
-    for Field { name, readable_type: kind, .. } in fields {
-        let doc = format!("The handler of the stage `{}`.", name.to_string().trim_start_matches("r#"));
-        declared.push(quote!(#[doc = #doc] pub #name: #kind));
+    let NamedPipeline { visibility, name, .. } = named;
+    let (mut kinds, mut units) = (vec![], vec![]);
+    for Field { readable_type: kind, .. } in fields {
         kinds.push(kind);
         units.push(quote!(()));
     }
@@ -136,8 +160,6 @@ fn types(
     let (of_producer, of_running) =
         (format!("The producer of [`{name}`], while it runs."), format!("[`{name}`], while it runs."));
     quote! {
-        #attributes
-        #visibility struct #name<#(#kinds),*> { #(#declared),* }
         #[doc = #of_producer]
         #visibility type #producer = <#name<#(#units),*> as #crate_path::__private::Named>::Producer;
         #[doc = #of_running]
@@ -146,7 +168,7 @@ fn types(
     }
 }
 
-fn fields<'a>(named: &NamedPipeline, body: &'a Body, plan: &'a ExpansionPlan) -> Vec<Field<'a>> {
+pub(super) fn fields<'a>(named: &NamedPipeline, body: &'a Body, plan: &'a ExpansionPlan) -> Vec<Field<'a>> {
     let clauses = clauses(body);
     let mut fields: Vec<Field<'a>> = vec![];
     for (id, PlannedStage { name, .. }) in plan.stages.iter().enumerate() {
@@ -195,7 +217,7 @@ fn returned_handlers(
     types
 }
 
-/// Generates the methods of the struct and the types behind the aliases of [`types`]. `value` is the
+/// Generates the methods of the struct and the types behind the [`aliases`]. `value` is the
 /// expression that creates the pipeline; it needs the items in `structs`. `bounds` returns the bounds of a
 /// handler's type.
 fn implementation(
@@ -364,6 +386,7 @@ pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
     match arg {
         Arg::Sequence => quote!(__disruptor::Sequence),
         Arg::EndOfBatch => quote!(bool),
+        Arg::Context(_) => unreachable!("`context` makes the declaration a service"),
         Arg::Access { access, kind, .. } => {
             let part = match access.target {
                 Target::Batch => quote!([#event]),

@@ -48,6 +48,7 @@ pub(super) fn stages(
 ) -> TokenStream {
     let parameters = parameters(plan);
     let configs = plan.stages.iter().map(|stage| match stage.polled {
+        None if stage.workers.is_some() && body.is_service() => quote!(service::ShardConfig),
         None => quote!(StageConfig),
         Some(_) => quote!(PolledConfig),
     });

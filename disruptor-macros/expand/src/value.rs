@@ -38,17 +38,14 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
         None => quote_spanned!(place=> __disruptor::event()),
     };
     let head = format_ident!("{}", if settings.multi { "multi" } else { "single" });
-    let producer_wait = settings.producer_wait.as_ref().map_or_else(default_wait, wait);
+    let producer_wait = producer_wait(settings);
     let checked_ring = settings.ring.as_ref().filter(|ring| is_name(ring) && plan.is_valid).map(|ring| {
         let slots = slots(ring);
         quote!(const { #slots };)
     });
-    let (ring, waits, policy) = (local("ring"), local("wait"), local("on_error"));
+    let (ring, policy) = (local("ring"), local("on_error"));
     let (declared, fill, producers_wait) = (local("stages"), local("event"), local("producer_wait"));
-    let shared_wait = settings.wait.as_ref().map(|expr| {
-        let wait = wait(expr);
-        quote!(let #waits = #wait;)
-    });
+    let shared_wait = shared_wait(settings);
     let shared_policy = settings.on_error.as_ref().map(|expr| {
         let on_error = on_error(expr);
         quote!(let #policy = #on_error;)
@@ -95,8 +92,19 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     }
 }
 
+/// Generates the wait strategy of the producers.
+pub(super) fn producer_wait(settings: &Settings) -> TokenStream {
+    settings.producer_wait.as_ref().map_or_else(default_wait, wait)
+}
+
+/// Generates the variable that each stage clones its wait strategy from, if the pipeline has a `wait`.
+pub(super) fn shared_wait(settings: &Settings) -> Option<TokenStream> {
+    let (waits, wait) = (local("wait"), wait(settings.wait.as_ref()?));
+    Some(quote!(let #waits = #wait;))
+}
+
 /// Generates a method call for each setting that is applied by a method.
-fn calls(settings: &Settings) -> Vec<TokenStream> {
+pub(super) fn calls(settings: &Settings) -> Vec<TokenStream> {
     // This pattern names every setting, so a new one can't be forgotten here.
     let Settings {
         // For the ring and its producers.
@@ -108,6 +116,8 @@ fn calls(settings: &Settings) -> Vec<TokenStream> {
         producer_wait: _,
         overflow_given: _,
         input: _,
+        input_type: _,
+        reply: _,
         clear: _,
         // For the stages, their threads and names.
         wait: _,
@@ -188,27 +198,8 @@ fn stage(
         return poll::stage(body, clause, planned, on_drop);
     }
     let name = &planned.name;
+    let Options { core, name: thread, shard, start, stop, timeout, .. } = &clause.options;
     let bound = bind::handler(body, clause, planned);
-    // This pattern names every option, so a new one can't be forgotten here.
-    let Options {
-        core,
-        wait: _,
-        batch,
-        on_error: policy,
-        name: thread,
-        shard,
-        start,
-        stop,
-        timeout,
-        poll: _,
-    } = &clause.options;
-    let wait = stage_wait(body, clause);
-    let on_error = match (policy, &body.settings.on_error) {
-        (Some(expr), _) => Some(on_error(expr)),
-        (None, Some(_)) => Some(clone_of("on_error")),
-        (None, None) => None,
-    };
-    let value = |expr: &Option<Expr>| expr.as_ref().map(|expr| expr.tokens.clone());
     // The stage can't use these expressions, but the code contains them so that rustc checks them.
     let mut unused: Vec<&Expr> = vec![];
     let is_broken = bind::is_broken(body, clause);
@@ -220,30 +211,10 @@ fn stage(
     if let (None, Some(ShardKey::Event(key))) = (&workers, shard) {
         unused.push(key);
     }
-    let hook = start.as_ref().or(stop.as_ref()).filter(|_| !is_broken);
-    let hooks = hook.map(|first| {
-        let nothing = quote_spanned!(call_site_at(first.span)=> |_| ());
-        let hook = |hook| value(hook).unwrap_or_else(|| nothing.clone());
-        let (start, stop) = (hook(start), hook(stop));
-        // With this span, rustc reports a wrong type at the option and not at the whole declaration.
-        let hooks = hygienic_at("hooks", first.span);
-        quote!(.#hooks(#start, #stop))
-    });
-    let timeout = timeout.as_ref().filter(|_| !is_broken).map(|timeout| {
-        let (method, hook) = (hygienic_at("timeout", timeout.span), &timeout.tokens);
-        quote!(.#method(#hook))
-    });
-    let core = value(core).map(|core| quote!(.core(#core)));
-    let methods = [("wait", wait), ("on_error", on_error), ("batch", value(batch)), ("name", value(thread))];
     let unused: Vec<_> = unused.into_iter().map(bind::unused).collect();
     let bound = if unused.is_empty() { bound } else { quote!({ #({ #unused })* #bound }) };
-    let mut one = quote!(#bound #hooks #timeout);
-    for (method, value) in methods {
-        if let Some(value) = value {
-            let method = hygienic(method);
-            one = quote!(#one.#method(#value));
-        }
-    }
+    let (options, thread) = (options(body, clause, is_broken), method("name", thread.as_ref()));
+    let (mut one, core) = (quote!(#bound #options #thread), method("core", core.as_ref()));
     if clause.sees_withheld {
         one = quote!(#one.sees_withheld());
     }
@@ -257,6 +228,60 @@ fn stage(
             quote!(#name: #shard #core)
         }
     }
+}
+
+/// Generates the call of the method for an option, if the stage has the option.
+pub(super) fn method(name: &str, value: Option<&Expr>) -> Option<TokenStream> {
+    let (method, value) = (hygienic(name), &value?.tokens);
+    Some(quote!(.#method(#value)))
+}
+
+/// Generates the method calls for the options that all workers of a shard have in common.
+pub(super) fn options(body: &Body, clause: &StageClause, is_broken: bool) -> TokenStream {
+    // This pattern names every option, so a new one can't be forgotten here.
+    let Options {
+        wait: _,
+        batch,
+        on_error: policy,
+        start,
+        stop,
+        timeout,
+        // The callers use these.
+        core: _,
+        name: _,
+        shard: _,
+        poll: _,
+        state: _,
+        effect: _,
+    } = &clause.options;
+    let wait = stage_wait(body, clause);
+    let on_error = match (policy, &body.settings.on_error) {
+        (Some(expr), _) => Some(on_error(expr)),
+        (None, Some(_)) => Some(clone_of("on_error")),
+        (None, None) => None,
+    };
+    let value = |expr: &Option<Expr>| expr.as_ref().map(|expr| expr.tokens.clone());
+    let hook = start.as_ref().or(stop.as_ref()).filter(|_| !is_broken);
+    let hooks = hook.map(|first| {
+        let nothing = quote_spanned!(call_site_at(first.span)=> |_| ());
+        let hook = |hook| value(hook).unwrap_or_else(|| nothing.clone());
+        let (start, stop) = (hook(start), hook(stop));
+        // With this span, rustc reports a wrong type at the option and not at the whole declaration.
+        let hooks = hygienic_at("hooks", first.span);
+        quote!(.#hooks(#start, #stop))
+    });
+    let timeout = timeout.as_ref().filter(|_| !is_broken).map(|timeout| {
+        let (method, hook) = (hygienic_at("timeout", timeout.span), &timeout.tokens);
+        quote!(.#method(#hook))
+    });
+    let mut calls = quote!(#hooks #timeout);
+    for (method, value) in [("wait", wait), ("on_error", on_error), ("batch", value(batch))] {
+        if let Some(value) = value {
+            let method = hygienic(method);
+            calls.extend(quote!(.#method(#value)));
+        }
+    }
+    calls
 }
 
 /// Generates the stage's wait strategy, if the stage or the pipeline has a `wait`.

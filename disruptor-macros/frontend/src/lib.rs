@@ -23,7 +23,11 @@ pub fn read(input: TokenStream) -> Declaration {
     let mut report = Report::default();
     let mut body = parse(input, &mut report);
     lower::correct_typos(&mut body, &mut report);
-    lower::clear(&mut body, &mut report);
+    if body.is_service() {
+        lower::prepare_service(&mut body, &mut report);
+    } else {
+        lower::clear(&mut body, &mut report);
+    }
     let lowered = lower::lower(&body);
     let plan = lower::check(&mut body, &lowered, &mut report);
     if plan.is_none() {

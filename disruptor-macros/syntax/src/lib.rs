@@ -24,12 +24,12 @@ mod tree;
 
 pub use expr::{Closure, Expr, is_type};
 pub use number::integer;
-pub use plan::{Declaration, ExpansionPlan, PlannedStage, Workers};
+pub use plan::{Declaration, ExpansionPlan, PlannedStage, ServiceRing, Workers};
 pub use report::{Location, Report};
 pub use tokens::{bars, field_name, find, is_joint, is_punct, normalize_spacing, position};
 pub use tree::{
-    Arg, Body, Clauses, EventSetting, NamedPipeline, Options, Settings, ShardKey, StageClause, Subject,
-    WrittenOption, clauses, is_mut_reference,
+    Arg, Body, Clauses, EventSetting, LOG_STAGES, NamedPipeline, Options, ReplySetting, Settings, ShardKey,
+    StageClause, Subject, WrittenOption, clauses, is_mut_reference,
 };
 
 /// The size of the ring if the declaration has no `ring`.

@@ -37,6 +37,8 @@ pub enum Key {
     Name,
     /// `input`
     Input,
+    /// `reply`
+    Reply,
     /// `cores`
     Cores,
     /// `threads`
@@ -63,6 +65,10 @@ pub enum Key {
     Timeout,
     /// `poll`
     Poll,
+    /// `state`
+    State,
+    /// `effect`
+    Effect,
 }
 
 const fn row(
@@ -159,6 +165,13 @@ pub const SETTINGS: &[Row] = &[
         "nothing",
         "clear: |trade| trade.order = None;",
     ),
+    row(
+        Key::Reply,
+        "reply",
+        "the field that a call returns, and its type; this setting makes the pipeline a service",
+        "not a service",
+        "reply: result: Outcome;",
+    ),
 ];
 
 /// The options of a stage.
@@ -215,6 +228,20 @@ pub const OPTIONS: &[Row] = &[
          dropped",
         "the stage has its own thread and handler",
         "poll: release",
+    ),
+    row(
+        Key::State,
+        "state",
+        "in a service: the type of the stage's state, which snapshots store and recovery restores",
+        "the stage has no state",
+        "state: Ledger",
+    ),
+    row(
+        Key::Effect,
+        "effect",
+        "in a service: the stage acts on the outside world, so recovery skips the calls that it has handled",
+        "recovery runs the stage again",
+        "effect",
     ),
 ];
 

@@ -1,7 +1,6 @@
 //! Reads committed entries from the log into the ring. A recovery, a standby and a live leader all use this
 //! one path, so the stages can't behave differently in a replay.
 
-use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::{ConsumeError, Consumer, Stream};
@@ -22,14 +21,13 @@ use crate::wiring::Feed;
 /// The maximum number of entries that are published together. Smaller batches let the stages start sooner.
 const MAX_BATCH_ENTRIES: usize = 1_024;
 
-pub(super) struct Feeder<D> {
+pub(super) struct Feeder<D: Declaration> {
     pub(super) log: Stream,
     pub(super) consumer: Consumer,
-    pub(super) sequencer: Sequencer,
+    pub(super) sequencer: Sequencer<D>,
     pub(super) handle: Arc<RunHandle>,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     pub(super) accepted_below: Sequence,
-    pub(super) declaration: PhantomData<fn() -> D>,
 }
 
 impl<D: Declaration> Feeder<D> {
@@ -105,7 +103,7 @@ impl<D: Declaration> Feeder<D> {
                 Failure::new(FailureKind::Version, "the entry has an unknown format").at(event.sequence)
             );
         };
-        self.sequencer.fill::<D>(slot, (event.sequence, event.time_nanos()), entry)?;
+        self.sequencer.fill(slot, (event.sequence, event.time_nanos()), entry)?;
         let ports = &self.handle.ports;
         match entry {
             Entry::Hashes(record) => {

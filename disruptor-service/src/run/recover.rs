@@ -97,7 +97,6 @@ pub(super) fn start<D: Declaration>(
         handle: Arc::clone(&handle),
         snapshot_hashes: Arc::clone(&snapshot_hashes),
         accepted_below,
-        declaration: std::marker::PhantomData,
     };
     let writer = SnapshotWriter {
         shared: Arc::clone(shared),

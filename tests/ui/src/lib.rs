@@ -10,7 +10,8 @@ use trybuild::TestCases;
 #[test]
 fn refused_code_has_the_expected_errors() {
     let cases = TestCases::new();
-    let plain = ["access", "parse", "processes", "soundness", "topology", "types", "without_async"];
+    let plain =
+        ["access", "parse", "processes", "services", "soundness", "topology", "types", "without_async"];
     for kind in if cfg!(feature = "async") { &["tasks"][..] } else { &plain } {
         cases.compile_fail(format!("{kind}/*.rs"));
     }

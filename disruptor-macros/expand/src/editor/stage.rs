@@ -1,7 +1,7 @@
 //! The clause of a stage, for an editor.
 
 use disruptor_syntax::settings::{self, OPTIONS};
-use disruptor_syntax::{Expr, bars, is_joint, is_punct, normalize_spacing, position};
+use disruptor_syntax::{Expr, bars, clauses, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 
 use super::code::{code, variable};
@@ -26,8 +26,17 @@ impl Context<'_> {
             (options, rest) = (Some(group), after);
         }
         let (arguments, count) = arguments(list);
+        let clause = clauses(self.body).get(&name.to_string());
+        let state = clause.and_then(|clause| clause.options.state.as_ref());
+        // The options come before the handler, because the tokens of the handler depend on the state's type.
+        let (early, options) = match options {
+            Some(list) if self.body.is_service() => {
+                (Some(self::options(list, "&__words::any::<()>()")), None)
+            }
+            options => (None, options.map(|list| self::options(list, "&__handlers.1"))),
+        };
         let value = match rest {
-            [equals, value @ ..] if is_punct(equals, '=') => typed(count, value),
+            [equals, value @ ..] if is_punct(equals, '=') => typed(count, state, value),
             _ => {
                 let is_function =
                     self.chains.contains(name) && self.handler_source(name) == HandlerSource::Function;
@@ -38,8 +47,8 @@ impl Context<'_> {
         };
         self.handlers.push(Handler { stage: name.to_string(), is_declared: true });
         code(
-            "let __handlers = (__handlers, { let __parts = (); $0 $1 }); $2",
-            &[&arguments, &value, &options.map(self::options)],
+            "let __handlers = (__handlers, { let __parts = (); $0 $3 $1 }); $2",
+            &[&arguments, &value, &options, &early],
         )
     }
 }
@@ -89,8 +98,11 @@ fn argument(written: &[TokenTree]) -> TokenStream {
         _ => (None, false, &[][..]),
     };
     if let Some(word) = word {
-        let shown = visible_if(*word == "sequence" || *word == "end_of_batch");
-        return code("let __parts = (__parts, { use __words::arguments::*; $0 $1 });", &[&shown, word]);
+        let shown = visible_if(*word == "sequence" || *word == "end_of_batch" || *word == "context");
+        let context = "let __parts = (__parts.0, __words::slot::<__disruptor::service::Context>());";
+        let context = (*word == "context").then(|| code(context, &[]));
+        let template = "let __parts = (__parts, { use __words::arguments::*; $0 $1 }); $2";
+        return code(template, &[&shown, word, &context]);
     }
     let colon = position(taken, &|token| is_punct(token, ':')).unwrap_or(taken.len());
     let (taken, kind) = (&taken[..colon], taken.get(colon + 1..).filter(|kind| !kind.is_empty()));
@@ -117,9 +129,11 @@ fn argument(written: &[TokenTree]) -> TokenStream {
 
 /// Generates the handler. It is passed to a generic function, so that a closure's parameter types are
 /// inferred.
-fn typed(count: usize, value: &[TokenTree]) -> TokenStream {
+fn typed(count: usize, state: Option<&Expr>, value: &[TokenTree]) -> TokenStream {
     let handler = completed(value);
     let Some(parameters) = Expr::of(value).and_then(|value| value.parameters()) else { return handler };
+    let first = usize::from(state.is_some());
+    let count = first + count;
     let is_factory = parameters == 0 && count > 0;
     let parameters = if is_factory { count } else { parameters };
     let (mut kinds, mut called_with, mut parts) = (TokenStream::new(), TokenStream::new(), code("()", &[]));
@@ -129,9 +143,14 @@ fn typed(count: usize, value: &[TokenTree]) -> TokenStream {
         if at < parameters {
             called_with.extend(code("$0,", &[&kind]));
         }
-        if at < count {
+        if (first..count).contains(&at) {
             parts = code("($0, $1)", &[&parts, &kind]);
         }
+    }
+    let mut given = code("__parts", &[]);
+    if let Some(state) = state {
+        parts = code("($0, $1)", &[&parts, &variable("A", 0)]);
+        given = code("(__parts, __words::slot::<$0>())", &[&state.tokens]);
     }
     let function = if is_factory {
         "fn typed<$0 R, H: __disruptor::FnMut($1) -> R, F: __disruptor::FnOnce() -> H>(_: $2, _: F) -> H \
@@ -139,11 +158,12 @@ fn typed(count: usize, value: &[TokenTree]) -> TokenStream {
     } else {
         "fn typed<$0 R, H: __disruptor::FnMut($1) -> R>(_: $2, handler: H) -> H { handler }"
     };
-    code("$0 typed(__parts, $1)", &[&code(function, &[&kinds, &called_with, &parts]), &handler])
+    code("$0 typed($1, $2)", &[&code(function, &[&kinds, &called_with, &parts]), &given, &handler])
 }
 
-/// Generates the options: `{ core: 2, start: |handler| … }`.
-fn options(list: &Group) -> TokenStream {
+/// Generates the options: `{ core: 2, start: |handler| … }`. `handler` is the code of a reference to
+/// the handler.
+fn options(list: &Group, handler: &str) -> TokenStream {
     let tokens = normalize_spacing(list.stream());
     let (mut entries, mut rest) = (TokenStream::new(), &tokens[..]);
     while !rest.is_empty() {
@@ -153,16 +173,17 @@ fn options(list: &Group) -> TokenStream {
             (is_punct(&rest[*at], ',') || is_punct(&rest[*at], ';'))
                 && bars.is_none_or(|(open, close)| *at < open || *at > close)
         };
-        let end = (0..rest.len()).find(is_end).unwrap_or(rest.len());
+        let is_type = matches!(&rest[0], TokenTree::Ident(name) if *name == "state");
+        let end = if is_type { end(rest) } else { (0..rest.len()).find(is_end).unwrap_or(rest.len()) };
         let (option, after) = rest.split_at(end);
         rest = after.get(1..).unwrap_or_default();
-        entries.extend(self::option(option));
+        entries.extend(self::option(option, handler));
     }
     entries.extend(entry("options", &code(HIDDEN, &[])));
     entries
 }
 
-fn option(written: &[TokenTree]) -> TokenStream {
+fn option(written: &[TokenTree], handler: &str) -> TokenStream {
     let [TokenTree::Ident(name), rest @ ..] = written else { return TokenStream::new() };
     let shown = visible_if(settings::find(OPTIONS, &name.to_string()).is_some());
     let word = entry("options", &code("$0 $1;", &[&shown, name]));
@@ -171,7 +192,9 @@ fn option(written: &[TokenTree]) -> TokenStream {
         _ => return word,
     };
     let value = match (name.to_string().as_str(), value) {
-        ("start" | "stop" | "timeout", value) => statement("__words::changes(&__handlers.1, $0);", value),
+        ("start" | "stop" | "timeout", value) => {
+            statement(&format!("__words::changes({handler}, $0);"), value)
+        }
         ("shard", [and, field @ ..]) if is_punct(and, '&') => {
             let field: TokenStream = field.iter().cloned().collect();
             let field = if field.is_empty() { code("disruptor_method::<()>()", &[]) } else { field };

@@ -18,22 +18,25 @@ pub(super) fn check(body: &Body, report: &mut Report) {
         };
         let parameters =
             |count| if count == 1 { "1 parameter".to_owned() } else { format!("{count} parameters") };
+        let state = if clause.options.state.is_some() { "&mut state, " } else { "" };
         let text = format!(
-            "the closure of stage `{name}` has {}, but is called with `({called_with})`",
+            "the closure of stage `{name}` has {}, but is called with `({state}{called_with})`",
             parameters(takes)
         );
         let help = match &clause.args {
-            Some(args) => match missing(args, handler) {
-                Some(word) => {
-                    let list =
-                        if args.is_empty() { word.to_owned() } else { format!("{called_with}, {word}") };
-                    format!(
-                        "add it to the list, `{name}({list})`, or give the closure {}",
-                        parameters(clause.arity())
-                    )
+            Some(args) => {
+                match missing(args, handler, !state.is_empty()).filter(|_| takes == clause.arity() + 1) {
+                    Some(word) => {
+                        let list =
+                            if args.is_empty() { word.to_owned() } else { format!("{called_with}, {word}") };
+                        format!(
+                            "add it to the list, `{name}({list})`, or give the closure {}",
+                            parameters(clause.arity())
+                        )
+                    }
+                    None => format!("give the closure {}, or change the list", parameters(clause.arity())),
                 }
-                None => format!("give the closure {}, or change the list", parameters(clause.arity())),
-            },
+            }
             None => {
                 format!("give the closure 3 parameters, or list what it takes: `{name}(&*) = |event| …;`")
             }
@@ -42,14 +45,16 @@ pub(super) fn check(body: &Body, report: &mut Report) {
     }
 }
 
-/// Returns `sequence` or `end_of_batch` if that name is the closure's last parameter, and is the only
-/// parameter missing from the argument list.
-fn missing(args: &[Arg], handler: &Expr) -> Option<&'static str> {
+/// Returns `sequence`, `end_of_batch` or `context` if that name is the closure's last parameter, and is
+/// missing from the argument list.
+fn missing(args: &[Arg], handler: &Expr, has_state: bool) -> Option<&'static str> {
     let closure = handler.closure()?;
     let [TokenTree::Ident(last)] = &closure.parameters.last()?[..] else { return None };
-    let word = ["sequence", "end_of_batch"].into_iter().find(|word| last == word)?;
+    let word = ["sequence", if has_state { "context" } else { "end_of_batch" }]
+        .into_iter()
+        .find(|word| last == word)?;
     let known = args.iter().any(|arg| written(arg) == word);
-    (!known && closure.parameters.len() == args.len() + 1).then_some(word)
+    (!known).then_some(word)
 }
 
 /// Joins the arguments of a list with commas.
@@ -69,5 +74,6 @@ fn written(arg: &Arg) -> String {
         Arg::Access { access, .. } => access.to_string(),
         Arg::Sequence => "sequence".to_owned(),
         Arg::EndOfBatch => "end_of_batch".to_owned(),
+        Arg::Context(_) => "context".to_owned(),
     }
 }

@@ -10,8 +10,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     let Some((name, handler)) = body.settings.clear.take() else { return };
     let (last, taken) = (last(body), is_taken(body, &name));
     if taken {
-        let text = "the setting `clear` adds a stage named `clear`, but there already is one";
-        report.error(name.span(), text, "give that stage another name");
+        report_taken(&name, report);
     }
     if taken || (last.is_empty() && body.unordered_stages.is_empty()) {
         // Chains that form a cycle have no last stage. The cycle is reported elsewhere.
@@ -45,13 +44,19 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     body.chains.push(Seq { steps });
 }
 
+/// Reports that a stage has the name that the setting needs for its own stage.
+pub(super) fn report_taken(name: &Ident, report: &mut Report) {
+    let text = "the setting `clear` adds a stage named `clear`, but there already is one";
+    report.error(name.span(), text, "give that stage another name");
+}
+
 /// Returns true if a poller drives this stage, so that no other stage can share its thread.
 fn is_polled(body: &Body, name: &Ident) -> bool {
     body.stages.iter().any(|clause| clause.name == *name && clause.is_polled())
 }
 
 /// Returns true if a stage has this name.
-fn is_taken(body: &Body, name: &Ident) -> bool {
+pub(super) fn is_taken(body: &Body, name: &Ident) -> bool {
     let mut taken =
         body.stages.iter().any(|clause| clause.name == *name) || body.unordered_stages.contains(name);
     for chain in &body.chains {

@@ -8,6 +8,7 @@ mod fusion;
 mod lost;
 mod named;
 mod poll;
+mod service;
 mod settings;
 mod shard;
 mod threads;
@@ -23,6 +24,7 @@ use disruptor_topology::{Access, Code, Concern, Finding, Graph, Mode, StageId, S
 use proc_macro2::{Ident, Span, TokenTree};
 
 pub(crate) use clear::clear;
+pub(crate) use service::prepare as prepare_service;
 pub(crate) use typos::correct_typos;
 
 use shard::Shards;
@@ -106,6 +108,10 @@ pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> 
     shard::check(body, &lowered.shards, report);
     timeouts::check(body, lowered, report);
     poll::check(body, lowered, report);
+    let is_service = body.is_service();
+    if is_service {
+        service::check_stages(body, lowered, report);
+    }
     if !body.unordered_stages.is_empty() || body.chains.is_empty() {
         return None;
     }
@@ -121,16 +127,13 @@ pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> 
             return None;
         }
     };
+    if is_service {
+        return service::plan(body, lowered, &plan, report);
+    }
     fusion::check(body, lowered, &plan, report);
     named::check(body, lowered, &plan, report);
     let threads = threads::of(body, lowered, &plan, report);
-    let mut stages = vec![];
-    for id in lowered.graph.stages() {
-        stages.push(lowered.planned(id, &plan, &threads, clauses(body)));
-    }
-    ask_once(&mut stages);
-    let (gates, first) = (indices(plan.gates()), indices(plan.first_stages()));
-    report.is_empty().then_some(ExpansionPlan { is_valid: true, stages, gates, first })
+    report.is_empty().then(|| lowered.expansion_plan(&plan, &threads, clauses(body)))
 }
 
 fn indices(stages: &[StageId]) -> Vec<usize> {
@@ -185,7 +188,22 @@ impl Lowered {
         }
     }
 
-    /// Plans a stage. `threads` has the stages of each thread in order.
+    /// Plans all stages. `threads` has the stages of each thread in order.
+    fn expansion_plan(
+        &self,
+        plan: &disruptor_topology::Plan,
+        threads: &[Vec<StageId>],
+        clauses: Clauses<'_>,
+    ) -> ExpansionPlan {
+        let mut stages = vec![];
+        for id in self.graph.stages() {
+            stages.push(self.planned(id, plan, threads, clauses));
+        }
+        ask_once(&mut stages);
+        let (gates, first) = (indices(plan.gates()), indices(plan.first_stages()));
+        ExpansionPlan { is_valid: true, stages, gates, first, ring: None }
+    }
+
     fn planned(
         &self,
         id: StageId,

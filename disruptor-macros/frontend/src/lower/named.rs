@@ -7,11 +7,10 @@ use disruptor_topology::{Plan, StageId};
 use super::{Clauses, Lowered, clauses};
 
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
-    let Some(named) = &body.named else { return };
-    if body.settings.event.is_none() {
-        let text = format!("the named pipeline `{}` must declare its event type", named.name);
-        report.error(named.name.span(), text, "add `event: YourType;`");
+    if body.named.is_none() {
+        return;
     }
+    event(body, report);
     for clause in &body.stages {
         if clause.handler.is_none() && !clause.has_error {
             fields(clause, report);
@@ -25,6 +24,14 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
             clauses(body).get(lowered.graph.name(id)).and_then(|clause| clause.options.wait.as_ref()),
             report,
         );
+    }
+}
+
+/// Checks that a named pipeline declares its event type.
+pub(super) fn event(body: &Body, report: &mut Report) {
+    if let (Some(named), None) = (&body.named, &body.settings.event) {
+        let text = format!("the named pipeline `{}` must declare its event type", named.name);
+        report.error(named.name.span(), text, "add `event: YourType;`");
     }
 }
 
@@ -49,7 +56,7 @@ fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> 
 }
 
 /// Checks that the fields of a stage have types, because its handler isn't in the declaration.
-fn fields(clause: &StageClause, report: &mut Report) {
+pub(super) fn fields(clause: &StageClause, report: &mut Report) {
     for arg in clause.args().iter() {
         if let Arg::Access { access, field: Some(_), kind: None, place } = arg {
             let text = format!(

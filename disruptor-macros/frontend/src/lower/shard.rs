@@ -5,7 +5,7 @@ use disruptor_topology::{Access, Mode, Step, Target, Unit};
 use proc_macro2::{Ident, Span, TokenStream};
 
 /// The workers of each shard, by the name of its stage.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Shards(Vec<(String, Workers)>);
 
 impl Shards {

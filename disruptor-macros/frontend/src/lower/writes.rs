@@ -55,6 +55,7 @@ fn other_order(clause: &StageClause, closure: &Closure) -> Option<(String, Strin
             Arg::Access { field: None, .. } => return None,
             Arg::Sequence => "sequence".to_owned(),
             Arg::EndOfBatch => "end_of_batch".to_owned(),
+            Arg::Context(_) => "context".to_owned(),
         });
     }
     let orders = (taken.join(", "), listed.join(", "));
@@ -65,7 +66,7 @@ fn other_order(clause: &StageClause, closure: &Closure) -> Option<(String, Strin
 
 fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
     let name = &clause.name;
-    let (text, help) = match clause.args.as_ref().and_then(|args| args.get(at)) {
+    let (text, help) = match clause.args.as_ref().and_then(|args| args.get(at - clause.first_listed())) {
         Some(Arg::Access { access, .. }) => {
             let listed = access.to_string();
             let to_write = Access { mode: Mode::Write, ..access.clone() };

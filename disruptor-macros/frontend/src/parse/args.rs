@@ -31,17 +31,17 @@ pub(super) fn parse(list: &Group, report: &mut Report) -> Option<Vec<Arg>> {
     (whole && alone(&args, report) && once(&args, report)).then_some(args)
 }
 
-/// Reports a field that is read twice. The topology's check reports a field that is also written.
+/// Reports `context` or a field that is read twice. The topology's check reports a field that is also written.
 fn once(args: &[Arg], report: &mut Report) -> bool {
     let mut read = vec![];
     for arg in args {
-        let Arg::Access { access, place, .. } = arg else { continue };
-        let written = access.to_string();
-        if access.writes() {
-            continue;
-        }
+        let (written, place) = match arg {
+            Arg::Access { access, place, .. } if !access.writes() => (access.to_string(), *place),
+            Arg::Context(span) => ("context".to_owned(), (*span).into()),
+            _ => continue,
+        };
         if read.contains(&written) {
-            report.error(*place, format!("`{written}` is in this list twice"), "leave one of them out");
+            report.error(place, format!("`{written}` is in this list twice"), "leave one of them out");
             return false;
         }
         read.push(written);
@@ -50,7 +50,7 @@ fn once(args: &[Arg], report: &mut Report) -> bool {
 }
 
 /// Splits at the commas outside of angle brackets.
-fn split(tokens: &[TokenTree]) -> Vec<&[TokenTree]> {
+pub(super) fn split(tokens: &[TokenTree]) -> Vec<&[TokenTree]> {
     let mut depth = 0_i32;
     let mut dash = false;
     let (mut parts, mut start) = (vec![], 0);
@@ -75,7 +75,8 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
         [TokenTree::Ident(word), rest @ ..] => match (word.to_string().as_str(), rest) {
             ("sequence", []) => Some(Arg::Sequence),
             ("end_of_batch", []) => Some(Arg::EndOfBatch),
-            ("sequence" | "end_of_batch", [next, ..]) => next_argument(next, report),
+            ("context", []) => Some(Arg::Context(word.span())),
+            ("sequence" | "end_of_batch" | "context", [next, ..]) => next_argument(next, report),
             (other, _) => {
                 if other == "mut" {
                     let field = rest.first().map_or("field".to_owned(), ToString::to_string);
@@ -83,7 +84,7 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
                     report.error(place, "`mut` needs an `&` before it", help);
                     return None;
                 }
-                let meant = match suggest::closest(other, &["sequence", "end_of_batch"]) {
+                let meant = match suggest::closest(other, &["sequence", "end_of_batch", "context"]) {
                     Some(guess) => format!("did you mean `{guess}`?"),
                     None => format!("write `&{other}` to read the field, or `&mut {other}` to write it;"),
                 };

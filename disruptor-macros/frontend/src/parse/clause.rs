@@ -2,7 +2,7 @@
 
 use disruptor_syntax::settings::{self, Key, Row, SETTINGS};
 use disruptor_syntax::{
-    Body, Expr, Location, Report, Settings, StageClause, bars, is_punct, position, suggest,
+    Body, Expr, Location, ReplySetting, Report, Settings, StageClause, bars, is_punct, position, suggest,
 };
 use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
 
@@ -91,7 +91,13 @@ pub(crate) fn setting(
         }
         Key::Input => {
             if let Some(value) = value {
-                let input = input(&value, report);
+                let input = match typed_field(&value) {
+                    Some((field, kind)) => {
+                        settings.input_type = Some(kind);
+                        vec![field]
+                    }
+                    None => input(&value, report),
+                };
                 if settings.input.is_some() {
                     twice(name, report);
                 }
@@ -99,22 +105,36 @@ pub(crate) fn setting(
             }
             return;
         }
+        Key::Reply => {
+            let typed = value.as_ref().and_then(typed_field);
+            if let (Some(value), None) = (&value, &typed) {
+                let written = value.tokens.to_string();
+                let is_field = !written.contains(' ') && written.starts_with(char::is_lowercase);
+                let help = format!("write `reply: {}: YourType;`", if is_field { &written } else { "field" });
+                report.error(value.place(), "`reply` needs one field and its type", help);
+            }
+            if settings.reply.is_some() {
+                twice(name, report);
+            }
+            settings.reply.get_or_insert(ReplySetting { span: name.span(), value: typed });
+            return;
+        }
         Key::Producers => {
-            if settings.producers_given {
+            if settings.producers_given.is_some() {
                 twice(name, report);
             } else if let Some(value) = value {
                 producers(&value, settings, report);
             }
-            settings.producers_given = true;
+            settings.producers_given = Some(name.span());
             return;
         }
         Key::Overflow => {
-            if settings.overflow_given {
+            if settings.overflow_given.is_some() {
                 twice(name, report);
             } else if let Some(value) = value {
                 settings.overflow = overflow(&value, report);
             }
-            settings.overflow_given = true;
+            settings.overflow_given = Some(name.span());
             return;
         }
         Key::Ring => &mut settings.ring,
@@ -136,7 +156,15 @@ pub(crate) fn setting(
             }
             return;
         }
-        Key::Core | Key::Batch | Key::Shard | Key::Start | Key::Stop | Key::Timeout | Key::Poll => return,
+        Key::Core
+        | Key::Batch
+        | Key::Shard
+        | Key::Start
+        | Key::Stop
+        | Key::Timeout
+        | Key::Poll
+        | Key::State
+        | Key::Effect => return,
     };
     once(place, value, name, &mut body.unused_exprs, report);
 }
@@ -264,13 +292,32 @@ fn overflow(value: &Expr, report: &mut Report) -> Option<&'static str> {
     None
 }
 
+/// Reads `field: Type`. Returns `None` for anything else, such as several fields.
+fn typed_field(value: &Expr) -> Option<(TokenTree, Expr)> {
+    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
+    match args::split(&tokens)[..] {
+        [[field @ (TokenTree::Ident(_) | TokenTree::Literal(_)), colon, kind @ ..]]
+            if is_punct(colon, ':') && !is_path(colon) =>
+        {
+            Some((field.clone(), Expr::of(kind)?))
+        }
+        _ => None,
+    }
+}
+
 /// Reads the fields of `input`: `raw, account`.
 fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
     let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
     let mut fields = vec![];
-    for written in tokens.split(|token| is_punct(token, ',')) {
+    for written in args::split(&tokens) {
         match written {
             [] => {}
+            [field @ TokenTree::Ident(_), colon, _, ..] if is_punct(colon, ':') && !is_path(colon) => {
+                let help =
+                    "only a service has a type here, and its input is one field: `input: raw: Vec<u8>;`";
+                report.error(colon.span(), "a list of several fields can't have types", help);
+                fields.push(field.clone());
+            }
             [field @ (TokenTree::Ident(_) | TokenTree::Literal(_))] => fields.push(field.clone()),
             _ => {
                 let place = Location::of(written).unwrap_or_else(|| value.span.into());

@@ -30,8 +30,12 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
     // any names.
     let value = find(1..clause.len(), &|at| is_lone(clause, at, ':') || is_lone(clause, at, '='))? + 1;
     let is_event = is_punct(sign, ':') && *name == "event";
+    // In `input: name: String`, the field has the name of a setting.
+    let is_field = |at: usize| at == value && is_punct(sign, ':') && (*name == "input" || *name == "reply");
     let is_next = |at: usize| {
-        is_setting(clause, at) || at > value && begins(clause, at, is_event) || is_stage(clause, at, true)
+        is_setting(clause, at) && !is_field(at)
+            || at > value && begins(clause, at, is_event)
+            || is_stage(clause, at, true)
     };
     let (next, behind_bars) = first(clause, value, &is_next);
     let next = match next {
@@ -88,8 +92,13 @@ fn is_lone(clause: &[TokenTree], at: usize, character: char) -> bool {
 
 /// Returns true at a setting, such as `ring:`.
 fn is_setting(clause: &[TokenTree], at: usize) -> bool {
-    matches!(&clause[at..], [TokenTree::Ident(name), colon, ..]
-        if is_punct(colon, ':') && !is_path(colon) && settings::find(SETTINGS, &name.to_string()).is_some())
+    let [TokenTree::Ident(name), colon, rest @ ..] = &clause[at..] else { return false };
+    // `reply:` can also be a label, or a parameter of a factory's closure. Only the setting has a second `:`.
+    let has_field = matches!(rest, [_, second, ..] if is_punct(second, ':') && !is_path(second));
+    is_punct(colon, ':')
+        && !is_path(colon)
+        && settings::find(SETTINGS, &name.to_string()).is_some()
+        && (*name != "reply" || has_field)
 }
 
 /// Returns true if the next tokens are `name(list) { options } =`. No expression contains this pattern,

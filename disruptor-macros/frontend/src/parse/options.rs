@@ -2,10 +2,12 @@
 
 use disruptor_syntax::settings::{Key, OPTIONS, POLL_WORDS};
 use disruptor_syntax::{
-    Expr, Options, Report, bars, field_name, integer, is_punct, normalize_spacing, position, suggest,
+    Expr, Location, Options, Report, bars, field_name, integer, is_punct, normalize_spacing, position,
+    suggest,
 };
-use proc_macro2::{Group, TokenTree};
+use proc_macro2::{Group, Ident, TokenTree};
 
+use super::args;
 use super::clause::{known, once, twice, written, written_names};
 
 /// Reads the list in braces.
@@ -32,12 +34,17 @@ pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<
 /// Returns where the first option ends. A comma between the parameters of a closure doesn't end it.
 fn end(tokens: &[TokenTree]) -> usize {
     let value = tokens.get(2..).unwrap_or_default();
+    let is_end = |token: &TokenTree| is_punct(token, ',') || is_punct(token, ';');
+    // The value of `state` is a type, which can have commas between angle brackets.
+    if matches!(&tokens[0], TokenTree::Ident(name) if *name == "state") {
+        let option = args::split(tokens)[0];
+        return position(option, &|token| is_punct(token, ';')).unwrap_or(option.len());
+    }
     let first = position(value, &|token| !matches!(token, TokenTree::Ident(word) if *word == "move"));
     let from = match (first, bars(value)) {
         (Some(first), Some((open, close))) if first == open => 2 + close,
         _ => 0,
     };
-    let is_end = |token: &TokenTree| is_punct(token, ',') || is_punct(token, ';');
     position(&tokens[from..], &is_end).map_or(tokens.len(), |at| from + at)
 }
 
@@ -49,8 +56,18 @@ fn option(
     unused_exprs: &mut Vec<Expr>,
     report: &mut Report,
 ) {
+    if let [TokenTree::Ident(name), rest @ ..] = tokens
+        && kind(name, rest, options, report)
+    {
+        return;
+    }
     let [TokenTree::Ident(name), colon, value @ ..] = tokens else {
-        let help = "write options as `name: value`, separated by commas";
+        let guess = suggest::closest(&tokens[0].to_string(), &["effect", "state"]);
+        let help = match guess {
+            Some("effect") => "did you mean `effect`?",
+            Some(_) => "did you mean `state: YourType`?",
+            None => "write options as `name: value`, separated by commas",
+        };
         report.error(tokens[0].span(), "this is not an option of a stage", help);
         return;
     };
@@ -75,6 +92,9 @@ fn option(
         Key::Start => &mut options.start,
         Key::Stop => &mut options.stop,
         Key::Timeout => &mut options.timeout,
+        Key::State => &mut options.state,
+        // The name is a misspelling of `effect`, and has been reported.
+        Key::Effect => return options.effect = Some(name.span()),
         Key::Poll => {
             if options.poll.is_some() {
                 twice(name, report);
@@ -99,6 +119,7 @@ fn option(
         | Key::ProducerWait
         | Key::Overflow
         | Key::Input
+        | Key::Reply
         | Key::Cores
         | Key::Threads
         | Key::Priority
@@ -107,6 +128,27 @@ fn option(
         | Key::Clear => return,
     };
     once(place, Some(value), name, unused_exprs, report);
+}
+
+/// Reads `effect`, which has no value, and reports a `state` without a type. Returns false for any other
+/// option.
+fn kind(name: &Ident, rest: &[TokenTree], options: &mut Options, report: &mut Report) -> bool {
+    if *name == "effect" {
+        if let Some(value) = Location::of(rest) {
+            report.error(value, "the option `effect` has no value", "write `{ effect }`");
+        }
+        if options.effect.replace(name.span()).is_some() {
+            twice(name, report);
+        }
+        return true;
+    }
+    let lacks_type = *name == "state" && rest.iter().all(|token| is_punct(token, ':'));
+    if lacks_type {
+        report.error(name.span(), "`state` needs the type of the state", "write `{ state: YourType }`");
+        // The stage still counts as a state stage, which avoids follow-on errors.
+        options.state = Expr::of(&[Ident::new("_", name.span()).into()]);
+    }
+    lacks_type
 }
 
 /// Returns the runtime's name for the poller's drop behavior. After an error, returns the first behavior, so

@@ -1,0 +1,131 @@
+//! The implementation of `Declaration`: the types and constants that describe a service.
+
+use disruptor_syntax::{Arg, Body, ExpansionPlan, NamedPipeline, ServiceRing, clauses, field_name};
+use proc_macro2::{TokenStream, TokenTree};
+use quote::{quote, quote_spanned};
+
+use crate::{call_site_at, named, pick, progress_words, stages, value};
+
+/// Generates the implementations for `marker`, the type that stands for the declaration.
+pub(super) fn items(
+    named: &NamedPipeline,
+    body: &Body,
+    declared: &ExpansionPlan,
+    ring: &ServiceRing,
+    marker: &TokenStream,
+) -> Option<TokenStream> {
+    let settings = &body.settings;
+    let (input, input_type) = (settings.input.as_ref()?.first()?, &settings.input_type.as_ref()?.tokens);
+    let (reply, reply_type) = settings.reply.as_ref()?.value.as_ref()?;
+    let (event, reply_type) = (named::event(body), &reply_type.tokens);
+    let (mut infos, mut states) = (vec![], vec![]);
+    for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
+        let name = stage.name.to_string();
+        let options = &clauses(body).get(&name)?.options;
+        let kind = match (&options.state, options.effect) {
+            (Some(state), _) => {
+                let state = &state.tokens;
+                states.push(quote!(impl __service::Keeps<#state, #id> for #marker {}));
+                quote!(State)
+            }
+            (None, Some(_)) => quote!(Effect),
+            (None, None) => quote!(Plain),
+        };
+        let name = name.trim_start_matches("r#");
+        let workers = progress_words::workers(&ring.plan, id).unwrap_or_else(|| quote!(1));
+        infos.push(quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers)));
+    }
+    let first = match settings.event.as_ref()? {
+        disruptor_syntax::EventSetting { value: Some(value), .. } => value.tokens.clone(),
+        event => {
+            let kind = &event.kind.tokens;
+            quote_spanned!(call_site_at(event.kind.span)=> __service::default_event::<#kind>())
+        }
+    };
+    let name = settings.name.as_ref().map_or_else(
+        || {
+            let name = named.name.to_string();
+            quote!(#name)
+        },
+        |name| name.tokens.clone(),
+    );
+    let (constants, rows) = (progress_words::constants(declared), stages::topology(body, declared));
+    let (size, reset) = (value::size(body), reset(body, input));
+    let (input, reply) = (field(body, input), field(body, reply));
+    Some(quote_mixed! {
+        impl #marker {
+            /// The declared topology, as a constant that can be drawn.
+            pub const TOPOLOGY: &'static __disruptor::Topology = &{
+                #constants
+                #rows
+                __disruptor::Topology {
+                    name: <Self as __service::Declaration>::NAME,
+                    ring: #size,
+                    producers: __disruptor::Producers::Single,
+                    stages: STAGES,
+                }
+            };
+        }
+        impl __service::Declaration for #marker {
+            type Event = #event;
+            type Input = #input_type;
+            type Reply = #reply_type;
+            const NAME: &'static str = #name;
+            const STAGES: &'static [__service::StageInfo] = &[#(#infos),*];
+            const TOPOLOGY: &'static __disruptor::Topology = <#marker>::TOPOLOGY;
+            fn event() -> #event {
+                #first
+            }
+            #[inline]
+            fn input(__event: &mut #event) -> &mut #input_type {
+                #input
+            }
+            #[inline]
+            fn reply(__event: &mut #event) -> &mut #reply_type {
+                #reply
+            }
+            #[inline]
+            fn reset(__event: &mut #event, __initial: &#event) {
+                #reset
+            }
+        }
+        #(#states)*
+    })
+}
+
+/// Generates a mutable reference to a field of `__event`. The result has exactly the field's type, because a
+/// reference in a tuple isn't coerced.
+fn field(body: &Body, field: &TokenTree) -> TokenStream {
+    let (path, name) = (pick::pattern_path(body), pick::picked_name(0, field.span()));
+    quote_mixed!(let #path { #field: #name, .. } = __event; __service::exactly(#name))
+}
+
+/// Generates the code that gives every field that a stage writes its initial value. Without that, a stage
+/// could read what an older call left in the slot, and a replay uses other slots.
+fn reset(body: &Body, input: &TokenTree) -> TokenStream {
+    let reply = body.settings.reply.as_ref().and_then(|reply| Some(field_name(&reply.value.as_ref()?.0)));
+    let (mut names, mut resets) = (vec![field_name(input)], vec![]);
+    names.extend(reply);
+    let (path, fresh) = (pick::pattern_path(body), quote!(<Self as __service::Declaration>::event()));
+    for arg in body.stages.iter().flat_map(|clause| clause.args()) {
+        match arg {
+            Arg::Access { access, field: None, .. } if access.writes() => {
+                return quote_mixed!(__service::reset_all::<Self>(__event));
+            }
+            Arg::Access { access, field: Some(field), .. }
+                if access.writes() && !names.contains(&field_name(field)) =>
+            {
+                names.push(field_name(field));
+                resets.push(quote_mixed! {
+                    let (#path { #field: __stale, .. }, #path { #field: __first, .. }) = (&mut *__event, __initial);
+                    if !__service::Stale(&mut *__stale).disruptor_reset(__first) {
+                        let #path { #field: __first, .. } = &mut #fresh;
+                        ::core::mem::swap(__stale, __first);
+                    }
+                });
+            }
+            _ => {}
+        }
+    }
+    quote!(#[allow(unused_imports)] use __service::NotClone as _; #(#resets)*)
+}

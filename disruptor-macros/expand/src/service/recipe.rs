@@ -1,0 +1,171 @@
+//! The method `service`, and the recipe from which each recovery builds the pipeline.
+
+use disruptor_syntax::{Body, NamedPipeline, ServiceRing, clauses};
+use proc_macro2::{Ident, TokenStream};
+use quote::{format_ident, quote, quote_spanned};
+
+use super::marker;
+use super::step::{self, Step, function_bound, given, handler_trait};
+use crate::named::Field;
+use crate::{call_site_at, local, named, pick, progress_words, value};
+
+/// Generates the method, and the traits for its bounds.
+pub(super) fn items(
+    named: &NamedPipeline,
+    body: &Body,
+    ring: &ServiceRing,
+    fields: &[Field<'_>],
+) -> Option<TokenStream> {
+    let (marker, event) = (marker(named, fields), named::event(body));
+    let (mut variables, mut steps, mut stages) = (vec![], vec![], vec![]);
+    for (id, planned) in ring.plan.stages[..ring.collector].iter().enumerate() {
+        let (clause, name) = (clauses(body).get(&planned.name.to_string())?, &planned.name);
+        let field = fields.iter().find(|field| *field.name == planned.name);
+        let (workers, variable) = (progress_words::workers(&ring.plan, id), step_variable(id));
+        let options = value::options(body, clause, false);
+        let thread = value::method("name", clause.options.name.as_ref());
+        let core = value::method("core", clause.options.core.as_ref());
+        // SAFETY of what is emitted: the step was generated from the list that the topology has checked.
+        let stage = quote_mixed!(|__step| unsafe { __service::stage(__step) } #options);
+        stages.push(match workers {
+            None => quote!(#name: __service::one(#variable, #stage) #thread #core),
+            Some(_) => quote!(#name: __service::shard(#variable, #stage) #thread #core),
+        });
+        steps.push(Step { body, clause, planned, id, workers, field }.value());
+        variables.push(variable);
+    }
+    stages.extend(last_stages(body, ring));
+    let in_order = ring.order.iter().map(|id| step_variable(*id));
+    let (size, count) = (value::size(body), progress_words::all(&ring.plan));
+    let (shared_wait, producer_wait) =
+        (value::shared_wait(&body.settings), value::producer_wait(&body.settings));
+    let calls = value::calls(&body.settings);
+    let (name, names, givens) =
+        (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
+    let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
+    let first = quote!(<#marker as __service::Declaration>::event);
+    // SAFETY of what is emitted: as for any pipeline, the plan has passed the topology's checks.
+    let code = quote_mixed! {
+        let #name { #(#names: #givens),* } = self;
+        let __steps = move |#wiring| __service::wired((#(#steps,)*));
+        let __inline_steps = __disruptor::Clone::clone(&__steps);
+        let __launch = move |#wiring| {
+            #[allow(unused_imports)]
+            use __service::InThreads as _;
+            let (#(#variables,)*) = __steps(__wiring)?;
+            let __ring = __disruptor::ring::<_, #size, #count>(__disruptor::event::<__service::Slot<#event>>());
+            #shared_wait
+            let __stages = DisruptorHandlers { #(#stages),* };
+            let (__fill, __producer_wait) = (|| __service::Slot::new(#first()), #producer_wait);
+            let __pipeline = unsafe { __disruptor::single(__ring, __stages, __fill, __producer_wait) };
+            __service::Starter::<#event>::new().disruptor_start(__wiring, __pipeline #(#calls)*)
+        };
+        let __inline = move |#wiring| {
+            let (#(mut #variables,)*) = __inline_steps(__wiring)?;
+            __service::Ok(__service::Inline::new(#first, move |__slot: &mut __service::Slot<#event>| {
+                #(__service::Run::run(&mut #in_order, __slot)?;)*
+                __service::Ok(())
+            }))
+        };
+        __service::Builder::new(__service::Recipe::new(__launch, __inline))
+    };
+    let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
+    for field in fields {
+        bounds.push(state_bound(field).unwrap_or_else(|| {
+            let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
+            traits.push(step::binding(body, field));
+            parameters.push(returned.clone());
+            quote!(#kind: #name<#returned>)
+        }));
+    }
+    let method = method(named, fields, &parameters, &bounds, &code);
+    Some(quote!(#(#traits)* #method))
+}
+
+/// Generates the method for an editor, with bounds from which the editor infers the types of closures.
+pub(super) fn for_editor(named: &NamedPipeline, body: &Body, fields: &[Field<'_>]) -> TokenStream {
+    let (mut parameters, mut bounds) = (vec![], vec![]);
+    for field in fields.iter().filter(|field| field.clause.options.state.is_none()) {
+        let (kind, function) = (&field.kind, function_bound(body, field.clause, &returned(field)));
+        parameters.push(returned(field));
+        bounds.push(quote!(#kind: #function));
+    }
+    method(named, fields, &parameters, &bounds, &quote!(__disruptor::words::any()))
+}
+
+fn method(
+    named: &NamedPipeline,
+    fields: &[Field<'_>],
+    parameters: &[Ident],
+    bounds: &[TokenStream],
+    code: &TokenStream,
+) -> TokenStream {
+    let (name, marker) = (&named.name, marker(named, fields));
+    let kinds: Vec<_> = fields.iter().map(|field| &field.kind).collect();
+    quote_mixed! {
+        impl<#(#kinds),*> #name<#(#kinds),*> {
+            /// The service with these handlers, not yet started.
+            pub fn service<#(#parameters: 'static),*>(self) -> __service::Builder<#marker>
+            where
+                #(#bounds,)*
+            {
+                #code
+            }
+        }
+    }
+}
+
+fn step_variable(id: usize) -> Ident {
+    local(&format!("step{id}"))
+}
+
+/// Returns the type parameter for what the handler in a field returns.
+fn returned(field: &Field<'_>) -> Ident {
+    format_ident!("DisruptorR{}", field.id)
+}
+
+/// Returns the bound of a field that holds an initial state.
+fn state_bound(field: &Field<'_>) -> Option<TokenStream> {
+    let (kind, state) = (&field.kind, &field.clause.options.state.as_ref()?.tokens);
+    Some(quote!(#kind: __service::InitialState<#state>))
+}
+
+/// Generates the collector, which returns the replies, and the stage of the setting `clear`.
+fn last_stages(body: &Body, ring: &ServiceRing) -> Option<TokenStream> {
+    let (event, path) = (named::event(body), pick::pattern_path(body));
+    let (reply, _) = body.settings.reply.as_ref()?.value.as_ref()?;
+    let planned = &ring.plan.stages[ring.collector];
+    let (name, variable) = (&planned.name, pick::picked_name(0, reply.span()));
+    let shared = planned
+        .shared_fields
+        .first()
+        .map(|_| quote_spanned!(call_site_at(reply.span())=> __service::read_together(#variable);));
+    let wait = quote_mixed!(.wait(__disruptor::Clone::clone(&__wait)));
+    // SAFETY of what is emitted: the plan has the collector as a stage that reads the reply, and `clear` as a
+    // stage that writes the whole event.
+    let mut stages = quote_mixed! {
+        #name: {
+            let mut __collector = __service::collector(__wiring);
+            let __step = __service::step::<#event, _, _>((), move |_, __slot, __end_of_batch| {
+                let __service::Some(__collector) = &mut __collector else { return __service::Ok(()) };
+                let (__header, #variable) = unsafe {
+                    let #path { #reply: ref #variable, .. } = (*__slot).event;
+                    (&(*__slot).header, #variable)
+                };
+                #shared
+                __collector.handle(__header, #variable, __end_of_batch)
+            });
+            unsafe { __service::committing_stage(__step) } #wait
+        }
+    };
+    if let Some((name, clear)) = &body.settings.clear {
+        let clear = &clear.tokens;
+        stages.extend(quote_mixed! {
+            , #name: {
+                let __step = __service::clearing::<#event, _>(#clear);
+                unsafe { __service::stage(__step) } #wait.sees_withheld()
+            }
+        });
+    }
+    Some(stages)
+}

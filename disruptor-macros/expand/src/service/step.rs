@@ -1,0 +1,306 @@
+//! Steps: a stage's handler together with the closure that calls the handler for a slot of the ring.
+
+use disruptor_syntax::{Arg, Body, Expr, PlannedStage, ShardKey, StageClause, field_name};
+use disruptor_topology::Mode;
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::{format_ident, quote, quote_spanned};
+
+use crate::error_type::with_error_type;
+use crate::named::Field;
+use crate::pick::{numbered, pattern_path, picked_name};
+use crate::{call_site_at, hygienic_at, local, named};
+
+/// A stage of the ring that has a handler.
+pub(super) struct Step<'a> {
+    pub(super) body: &'a Body,
+    pub(super) clause: &'a StageClause,
+    pub(super) planned: &'a PlannedStage,
+    /// The index of the stage on the ring.
+    pub(super) id: usize,
+    /// The number of workers, if the stage is a shard.
+    pub(super) workers: Option<TokenStream>,
+    /// The struct's field for the stage, if there is one.
+    pub(super) field: Option<&'a Field<'a>>,
+}
+
+/// Returns the variable that holds the value of a field of the struct.
+pub(super) fn given(field: &Field<'_>) -> Ident {
+    local(&format!("given{}", field.id))
+}
+
+/// Returns the trait for the handlers that a field of the struct accepts.
+pub(super) fn handler_trait(field: &Field<'_>) -> Ident {
+    format_ident!("DisruptorFunction{}", field.id)
+}
+
+/// Returns the bound of a function that can be the handler in this field. A replayed stage needs `Fn`,
+/// because snapshots don't store what a closure changes.
+pub(super) fn function_bound(body: &Body, clause: &StageClause, returned: &Ident) -> TokenStream {
+    let types = parameter_types(body, clause);
+    let function = if clause.options.effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
+    quote!(__disruptor::#function(#(#types),*) -> #returned)
+}
+
+fn parameter_types(body: &Body, clause: &StageClause) -> Vec<TokenStream> {
+    let event = named::event(body);
+    clause.args().iter().map(|arg| simple_type(arg).unwrap_or_else(|| named::argument(arg, &event))).collect()
+}
+
+/// Returns the type of an argument that isn't a part of the event.
+fn simple_type(arg: &Arg) -> Option<TokenStream> {
+    match arg {
+        Arg::Sequence => Some(quote!(__disruptor::Sequence)),
+        Arg::EndOfBatch => Some(quote!(bool)),
+        Arg::Context(_) => Some(quote!(&mut __service::Context)),
+        Arg::Access { .. } => None,
+    }
+}
+
+/// Generates the trait for a field that holds a handler. Functions and `Elsewhere` implement the trait.
+pub(super) fn binding(body: &Body, field: &Field<'_>) -> TokenStream {
+    let (name, types) = (handler_trait(field), parameter_types(body, field.clause));
+    let names: Vec<_> = (0..types.len()).map(|at| picked_name(at, Span::call_site())).collect();
+    let function = function_bound(body, field.clause, &format_ident!("DisruptorR"));
+    let call = quote!(fn disruptor_call(&mut self, #(#names: #types),*) -> __service::HandlerResult);
+    let stage = field.name.to_string();
+    let message = format!("`{{Self}}` can't be the handler of `{stage}`");
+    let note = format!(
+        "pass a function whose parameters match the list of `{stage}`, or `Elsewhere`; a closure needs \
+         parameter types, and must be `Clone` and `Send`"
+    );
+    let state =
+        "only an effect may change what its closure captures; keep other state in a stage with `state`";
+    quote! {
+        #[doc(hidden)]
+        #[diagnostic::on_unimplemented(message = #message, note = #note, note = #state)]
+        pub trait #name<DisruptorR>: __disruptor::Clone + __disruptor::Send + 'static {
+            const IS_HERE: bool = true;
+            #[allow(clippy::too_many_arguments, clippy::ptr_arg)]
+            #call;
+        }
+        impl<DisruptorH, DisruptorR: __service::Returns> #name<DisruptorR> for DisruptorH
+        where
+            DisruptorH: #function + __disruptor::Clone + __disruptor::Send + 'static,
+        {
+            #[inline(always)]
+            #call { __service::Returns::into_result(self(#(#names),*)) }
+        }
+        impl #name<__disruptor::Elsewhere> for __disruptor::Elsewhere {
+            const IS_HERE: bool = false;
+            #call { __service::Ok(()) }
+        }
+    }
+}
+
+impl Step<'_> {
+    /// Generates the expression that creates the step, or the steps of a shard. It needs `__wiring`.
+    pub(super) fn value(&self) -> TokenStream {
+        let (id, event, options) = (self.id, named::event(self.body), &self.clause.options);
+        let (handler, call) = self.handler();
+        let (wrapper, parameters) = match (&options.state, self.field) {
+            (Some(state), Some(field)) => {
+                let (given, state) = (given(field), &state.tokens);
+                let initial = quote!(__service::InitialState::<#state>::get(&#given));
+                (
+                    quote_mixed!(__service::state(__wiring, #id, __worker, #initial)),
+                    quote_mixed!(__state, __context),
+                )
+            }
+            (_, field) => {
+                let is_here = field.map_or_else(
+                    || quote!(true),
+                    |field| {
+                        let (kind, name) = (&field.kind, handler_trait(field));
+                        let returned = format_ident!("DisruptorR{}", field.id);
+                        quote!(<#kind as #name<#returned>>::IS_HERE)
+                    },
+                );
+                let commits = self.clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch));
+                let wrapper = match options.effect {
+                    Some(_) => quote_mixed!(__service::effect(__wiring, #id, #is_here, #commits)),
+                    None => quote_mixed!(__service::plain(__wiring, #id, #is_here)),
+                };
+                (wrapper, TokenStream::new())
+            }
+        };
+        let (checks, arguments, (key, others)) = (self.checks(), self.arguments(), self.routing());
+        // SAFETY of what is emitted: a step is called only with a valid slot, and only while its stage may
+        // access the listed fields. No stage writes the header. The user's handler is outside the `unsafe`
+        // blocks.
+        let step = quote_mixed! {
+            #checks
+            #key
+            let mut __stage = #wrapper?;
+            __service::step::<#event, _, _>(#handler, move |__handler, __slot, _| {
+                let __service::Some(__stage) = &mut __stage else { return __service::Ok(()) };
+                let __header = unsafe { &(*__slot).header };
+                #others
+                __stage.handle(__header, |#parameters| {
+                    #arguments
+                    #call
+                })
+            })
+        };
+        match &self.workers {
+            None => quote_mixed!({ let __worker = 0; #step }),
+            Some(workers) => quote_mixed! {
+                __service::workers::<#workers, _>(|__worker| __service::Ok({ #step }))?
+            },
+        }
+    }
+
+    /// Generates the handler's value, and the call of `__handler` with the variables of [`Self::arguments`].
+    fn handler(&self) -> (TokenStream, TokenStream) {
+        let (clause, mut passed) = (self.clause, vec![]);
+        for (at, arg) in clause.args().iter().enumerate() {
+            passed.push(match arg {
+                Arg::Sequence => quote_mixed!(__header.sequence()),
+                Arg::EndOfBatch => quote_mixed!(__header.ends_batch()),
+                Arg::Context(span) => quote_spanned!(Span::mixed_site().located_at(*span)=> __context),
+                Arg::Access { place, .. } => {
+                    let name = picked_name(at, place.first());
+                    quote!(#name)
+                }
+            });
+        }
+        let state = clause.options.state.as_ref().map(|_| quote_mixed!(__state,));
+        let place = Span::mixed_site().located_at(clause.handler().span);
+        let (handler, call) = match (&clause.handler, self.field) {
+            (Some(handler), _) => {
+                let value =
+                    if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
+                let reference = clause.options.effect.map_or_else(|| quote!(&), |_| quote!(&mut));
+                (value, quote_spanned!(place=> (#reference *__handler)(#state #(#passed),*)))
+            }
+            (None, Some(field)) if state.is_none() => {
+                let (given, name) = (given(field), handler_trait(field));
+                let call = quote_mixed!(#name::disruptor_call(__handler, #(#passed),*));
+                return (quote!(__disruptor::Clone::clone(&#given)), call);
+            }
+            (None, _) => {
+                let method = &clause.name;
+                (quote!(()), quote_spanned!(place=> __state.#method(#(#passed),*)))
+            }
+        };
+        (handler, quote_spanned!(place=> __service::Returns::into_result(#call)))
+    }
+
+    /// Passes a closure through a function whose bound lets rustc infer the types of its parameters.
+    fn inferred(&self, handler: &Expr) -> TokenStream {
+        let (event, options) = (named::event(self.body), &self.clause.options);
+        let (mut parameters, mut types, mut patterns, mut names) = (vec![], vec![], vec![], vec![]);
+        types.extend(options.state.iter().map(|Expr { tokens, .. }| quote!(&mut #tokens)));
+        for (at, arg) in self.clause.args().iter().enumerate() {
+            types.push(match arg {
+                Arg::Access { access, field: Some(field), place, .. } => {
+                    let (kind, name) = (numbered("DisruptorA", at), picked_name(at, place.first()));
+                    patterns.push(quote!(#field: #name));
+                    names.push(name);
+                    parameters.push(kind.clone());
+                    if access.writes() { quote!(&mut #kind) } else { quote!(&#kind) }
+                }
+                _ => simple_type(arg).unwrap_or_else(|| named::argument(arg, &event)),
+            });
+        }
+        // rustc shows the function's name if the closure changes what it captures.
+        let (name, function) = match options.effect {
+            Some(_) => ("disruptor_check", quote!(FnMut)),
+            None => ("only_an_effect_may_change_what_it_captures", quote!(Fn)),
+        };
+        let (name, path) = (hygienic_at(name, handler.span), pattern_path(self.body));
+        let closure = with_error_type(handler);
+        quote_mixed! {
+            {
+                fn #name<#(#parameters,)* DisruptorR, DisruptorH>(
+                    _: impl __disruptor::Fn(&#event) -> (#(__disruptor::Kind<#parameters>,)*),
+                    __handler: DisruptorH,
+                ) -> DisruptorH
+                where
+                    DisruptorH: __disruptor::#function(#(#types),*) -> DisruptorR,
+                {
+                    __handler
+                }
+                #name(|#path { #(#patterns,)* .. }| (#(__service::kind_of(#names),)*), #closure)
+            }
+        }
+    }
+
+    /// Generates a variable for each part of the event that the list names.
+    fn arguments(&self) -> TokenStream {
+        let (mut patterns, mut names, mut whole, mut typed) = (vec![], vec![], vec![], vec![]);
+        for (at, arg) in self.clause.args().iter().enumerate() {
+            let Arg::Access { access, field, kind, place } = arg else { continue };
+            let name = picked_name(at, place.first());
+            let mutable = (access.mode == Mode::Write).then(|| quote!(mut));
+            match field {
+                None => whole.push(quote_mixed!(let #name = unsafe { &#mutable (*__slot).event };)),
+                Some(field) => {
+                    patterns.push(quote_spanned!(name.span()=> #field: ref #mutable #name));
+                    names.push(name.clone());
+                }
+            }
+            typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;)));
+        }
+        let path = pattern_path(self.body);
+        // The pattern creates references to the listed fields only.
+        let fields = (!names.is_empty()).then(|| {
+            quote_mixed! {
+                let (#(#names,)*) = unsafe {
+                    let #path { #(#patterns,)* .. } = (*__slot).event;
+                    (#(#names,)*)
+                };
+            }
+        });
+        quote!(#fields #(#whole)* #(#typed)*)
+    }
+
+    /// Requires `Sync` of the data that this stage and another stage may read at the same time.
+    fn checks(&self) -> TokenStream {
+        let (event, path) = (named::event(self.body), pattern_path(self.body));
+        let mut checks = TokenStream::new();
+        for arg in self.clause.args() {
+            if let Arg::Access { field: Some(field), .. } = arg
+                && self.planned.shared_fields.contains(&field_name(field))
+            {
+                let name = picked_name(0, field.span());
+                let check = quote_spanned!(call_site_at(field.span())=> __service::read_together(#name));
+                checks.extend(quote!(let _ = |#path { #field: #name, .. }: &#event| #check;));
+            }
+        }
+        if self.planned.event_shared {
+            let place = call_site_at(self.clause.name.span());
+            checks.extend(quote_spanned!(place=> let _ = __service::read_together::<#event>;));
+        }
+        checks
+    }
+
+    /// For a shard, generates the statement that evaluates the key function, and the statement that returns
+    /// if the slot has a call for another worker.
+    fn routing(&self) -> (Option<TokenStream>, Option<TokenStream>) {
+        let Some(workers) = &self.workers else { return (None, None) };
+        let (event, path) = (named::event(self.body), pattern_path(self.body));
+        // SAFETY of what is emitted: the checks ensure that no worker writes the key. Only the runtime
+        // implements `ShardKey`, so all workers agree on the owner of a call, and only the owner writes. With
+        // a key function the workers don't write at all, and `key_function` requires `Sync`.
+        let (key, owner) = match &self.clause.options.shard {
+            None => (None, quote_mixed!(__service::in_turn(__header, #workers))),
+            Some(ShardKey::Field { field, .. }) => {
+                let name = picked_name(0, field.span());
+                let owner =
+                    quote_spanned!(call_site_at(field.span())=> __service::worker_of(#name, #workers));
+                let key =
+                    quote_mixed!(unsafe { let #path { #field: ref #name, .. } = (*__slot).event; #name });
+                (None, quote!({ let #name = #key; #owner }))
+            }
+            Some(ShardKey::Event(key)) => {
+                let function = &key.tokens;
+                let checked = quote_spanned!(call_site_at(key.span)=> __service::key_function::<#event, _, _>(#function));
+                (
+                    Some(quote_mixed!(let __key = #checked;)),
+                    quote_mixed!(__service::worker_of(&__key(unsafe { &(*__slot).event }), #workers)),
+                )
+            }
+        };
+        (key, Some(quote_mixed!(if __header.is_call() && #owner != __worker { return __service::Ok(()); })))
+    }
+}

@@ -1,0 +1,39 @@
+//! Checks that a service can recover, and plans its ring.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `settings` | checks the name and the settings, and adds the clauses of `journal` and `replicate` |
+//! | `stages` | checks each stage on its own |
+//! | `order` | checks the order of the stages and the data that flows between them |
+//! | `ring` | plans the stages that run on the ring |
+
+mod order;
+mod ring;
+mod settings;
+mod stages;
+
+use disruptor_syntax::{Body, ExpansionPlan, Report, clauses};
+use disruptor_topology::Plan;
+
+use super::Lowered;
+
+pub(crate) use settings::prepare;
+pub(super) use stages::check as check_stages;
+
+/// Checks the order of a service's stages. Returns the plan as it is declared, with the plan of the ring.
+pub(super) fn plan(
+    body: &Body,
+    lowered: &Lowered,
+    plan: &Plan,
+    report: &mut Report,
+) -> Option<ExpansionPlan> {
+    // The order can only be checked if every access and the kind of every stage are known.
+    if report.is_empty() {
+        order::check(body, lowered, plan, report);
+    }
+    if !report.is_empty() {
+        return None;
+    }
+    let ring = ring::plan(body, lowered, plan, report)?;
+    Some(ExpansionPlan { ring: Some(Box::new(ring)), ..lowered.expansion_plan(plan, &[], clauses(body)) })
+}

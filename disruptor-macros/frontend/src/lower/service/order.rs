@@ -1,0 +1,154 @@
+//! Checks the order of a service's stages, and the data that flows between them.
+
+use disruptor_syntax::{Body, Location, Report, StageClause, clauses, field_name};
+use disruptor_topology::{Access, Plan, StageId, Target};
+use proc_macro2::TokenTree;
+
+use crate::lower::Lowered;
+
+/// The stages of a declaration that has no other errors.
+struct Order<'a> {
+    lowered: &'a Lowered,
+    plan: &'a Plan,
+    /// The clause of each stage, by id.
+    clauses: Vec<&'a StageClause>,
+}
+
+/// Reports every order in which recovery could lose or change a reply, a state or an effect.
+pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
+    let settings = &body.settings;
+    let reply = settings.reply.as_ref().and_then(|reply| reply.value.as_ref());
+    let (Some([input]), Some((reply, _))) = (settings.input.as_deref(), reply) else { return };
+    let of_stage = lowered.names().iter().filter_map(|name| clauses(body).get(&name.to_string()));
+    let order = Order { lowered, plan, clauses: of_stage.collect() };
+    let (journal, replicate) = (lowered.graph.stage_named("journal"), lowered.graph.stage_named("replicate"));
+    let mut reported = vec![];
+    for stage in lowered.graph.stages() {
+        let (name, options) = (order.name(stage), &order.clauses[stage.index()].options);
+        let place = lowered.stages[stage.index()].span().into();
+        let is_wrong = if options.effect.is_some() {
+            order.misses(stage, &[journal, replicate], &format!("the effect `{name}`"), place, report)
+                || order.effect_writes(stage, reply, report)
+        } else {
+            let what = format!("the state stage `{name}`");
+            options.state.is_some() && order.misses(stage, &[journal], &what, place, report)
+        };
+        if is_wrong || order.changes_input(stage, &[journal, replicate], input, report) {
+            reported.push(stage);
+        }
+    }
+    order.after_effects(&reported, report);
+    match order.last_writer(reply) {
+        None => {
+            let help = format!("list `&mut {reply}` in the stage that decides the reply");
+            report.error(reply.span(), format!("no stage writes the reply `{reply}`"), help);
+        }
+        Some((stage, _)) if reported.contains(&stage) => {}
+        Some((stage, place)) => {
+            let what = format!("the last stage that writes the reply, `{}`,", order.name(stage));
+            order.misses(stage, &[journal, replicate], &what, place, report);
+        }
+    }
+}
+
+impl Order<'_> {
+    fn name(&self, stage: StageId) -> &str {
+        self.lowered.graph.name(stage)
+    }
+
+    fn is_effect(&self, stage: StageId) -> bool {
+        self.clauses[stage.index()].options.effect.is_some()
+    }
+
+    /// Returns where the stage's list has an access for which `is` returns true.
+    fn access(&self, stage: StageId, is: &dyn Fn(&Access) -> bool) -> Option<(&Access, Location)> {
+        let (id, access) = self.lowered.graph.accesses(stage).find(|(_, access)| is(access))?;
+        Some((access, self.lowered.accesses[id.index()]))
+    }
+
+    /// Returns where the stage's list writes this field.
+    fn write(&self, stage: StageId, field: &TokenTree) -> Option<Location> {
+        let field = Target::Field(field_name(field));
+        self.access(stage, &|access| access.writes() && access.target.overlaps(&field)).map(|(_, at)| at)
+    }
+
+    /// Returns the stage that writes a field last. Stages that write the same field are always ordered.
+    fn last_writer(&self, field: &TokenTree) -> Option<(StageId, Location)> {
+        self.plan.order().iter().rev().find_map(|stage| Some((*stage, self.write(*stage, field)?)))
+    }
+
+    /// Reports the first of `logs` that isn't upstream of the stage. Returns true if there is one.
+    fn misses(
+        &self,
+        stage: StageId,
+        logs: &[Option<StageId>],
+        what: &str,
+        place: Location,
+        report: &mut Report,
+    ) -> bool {
+        let Some(log) = logs.iter().flatten().find(|log| !self.plan.reaches(**log, stage)) else {
+            return false;
+        };
+        let (log, name) = (self.name(*log), self.name(stage));
+        let loss = if log == "journal" { "a crash" } else { "a failover" };
+        let help =
+            format!("order them as `{log} -> {name}`, or {loss} can lose an input that `{name}` handled");
+        report.error(place, format!("{what} must run after `{log}`"), help);
+        true
+    }
+
+    /// Reports a stage that changes the input before the log stores it.
+    fn changes_input(
+        &self,
+        stage: StageId,
+        logs: &[Option<StageId>],
+        input: &TokenTree,
+        report: &mut Report,
+    ) -> bool {
+        let log = logs.iter().flatten().find(|log| self.plan.reaches(stage, **log));
+        let (Some(log), Some(place)) = (log, self.write(stage, input)) else { return false };
+        let (log, name) = (self.name(*log), self.name(stage));
+        let text =
+            format!("`{name}` changes the input before `{log}`, but the log stores the caller's input");
+        report.error(place, text, format!("write to another field, or order them as `{log} -> {name}`"));
+        true
+    }
+
+    /// Reports an effect whose results are used. A replay skips the effect, so the results would be missing.
+    fn effect_writes(&self, effect: StageId, reply: &TokenTree, report: &mut Report) -> bool {
+        let name = self.name(effect);
+        let help = "a replay skips the effect; let the effect send its result to the service as a new call";
+        if let Some(place) = self.write(effect, reply) {
+            let help = format!("a replay skips the effect; let a stage before `{name}` write `{reply}`");
+            report.error(place, format!("the effect `{name}` can't write the reply"), help);
+            return true;
+        }
+        let is_written = |used: &Access| {
+            self.access(effect, &|access| access.writes() && access.target.overlaps(&used.target)).is_some()
+        };
+        for later in self.plan.order().iter().filter(|later| self.plan.reaches(effect, **later)) {
+            if let Some((used, place)) = self.access(*later, &is_written) {
+                let text =
+                    format!("`{}` takes `{used}`, which the effect `{name}` writes", self.name(*later));
+                report.error(place, text, help);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Reports each replayed stage that directly follows an effect. On a standby, an effect waits for the
+    /// leader, and the effect's `on_error` can withhold events.
+    fn after_effects(&self, reported: &[StageId], report: &mut Report) {
+        for stage in self.lowered.graph.stages().filter(|stage| !self.is_effect(*stage)) {
+            let mut upstreams = self.plan.upstreams(stage).iter();
+            let Some(effect) = upstreams.find(|id| self.is_effect(**id) && !reported.contains(id)) else {
+                continue;
+            };
+            let (name, effect) = (self.name(stage), self.name(*effect));
+            let text = format!("`{name}` runs after the effect `{effect}`, but a replay skips effects");
+            let help = format!("order them as `{name} -> {effect}`, or add `{{ effect }}` to `{name}`");
+            report.error(self.lowered.stages[stage.index()].span(), text, help);
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Checks each stage of a service on its own.
+
+use disruptor_syntax::{Arg, Body, Report, StageClause};
+use disruptor_topology::Target;
+
+use crate::lower::{Lowered, named};
+
+/// Reports everything in a stage that a replay couldn't repeat.
+pub(in crate::lower) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
+    for clause in &body.stages {
+        let (name, options) = (&clause.name, &clause.options);
+        if let (Some(effect), Some(_)) = (options.effect, &options.state) {
+            let text = format!("`{name}` can't have both `state` and `effect`");
+            let help =
+                "split it in two: a state stage that writes a field, then an effect that reads the field";
+            report.error(effect, text, help);
+            continue;
+        }
+        if clause.is_polled() {
+            let help = "make it an effect, `{ effect }`, or emit outputs and read them from their stream";
+            report.error(name.span(), format!("`{name}` is polled, but a service can't have pollers"), help);
+            continue;
+        }
+        shard(body, lowered, clause, report);
+        if options.effect.is_none() {
+            replayed(clause, report);
+        }
+        if !clause.has_error {
+            arguments(clause, report);
+        }
+    }
+}
+
+/// Checks the argument list and the handler.
+fn arguments(clause: &StageClause, report: &mut Report) {
+    let name = &clause.name;
+    if let Some(context) = clause.context().filter(|_| clause.options.state.is_none()) {
+        let text = format!("`{name}` takes `context`, but only a state stage has a context");
+        let help = format!(
+            "add `{{ state: YourType }}` to `{name}`, or let a state stage copy what `{name}` needs to a field"
+        );
+        report.error(context, text, help);
+    }
+    for arg in clause.args() {
+        if let Arg::Access { access, place, .. } = arg
+            && access.target == Target::Batch
+        {
+            let text = format!("`{name}` takes `{access}`, but a service handles its calls one by one");
+            report.error(
+                *place,
+                text,
+                "take the fields of one event; an effect can also take `end_of_batch`",
+            );
+        }
+    }
+    match &clause.handler {
+        Some(factory) if clause.is_factory() => {
+            let text = format!("`{name}` has a factory, but a service can't have factories");
+            let help =
+                "write the handler without `||` before it: every recovery evaluates the expression again";
+            report.error(factory.parameter_list().unwrap_or(factory.place()), text, help);
+        }
+        None if clause.options.state.is_none() => named::fields(clause, report),
+        _ => {}
+    }
+}
+
+/// Checks a stage that runs again in a replay, where the batches and the timing differ.
+fn replayed(clause: &StageClause, report: &mut Report) {
+    let (name, options) = (&clause.name, &clause.options);
+    if clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch)) {
+        let text = format!("`{name}` takes `end_of_batch`, but a replay has other batches");
+        let help = "leave `end_of_batch` out, or do the work that needs it in a stage with `{ effect }`";
+        report.error(clause.list.unwrap_or(name.span()), text, help);
+    }
+    if let Some(timeout) = &options.timeout {
+        let text = format!("`{name}` has a `timeout`, but a replay has no pauses");
+        let help = "set a timer with `context.set_timer` in a state stage, or move `timeout` to an effect";
+        report.error(timeout.place(), text, help);
+    }
+    if let Some(policy) = &options.on_error {
+        let text = format!("`{name}` has an `on_error`, but a replay might not repeat its decisions");
+        let help = "write a rejected input's error to the reply; only a stage with `{ effect }` can have \
+                    `on_error`";
+        report.error(policy.place(), text, help);
+    }
+}
+
+/// Checks that each worker of a shard can recover.
+fn shard(body: &Body, lowered: &Lowered, clause: &StageClause, report: &mut Report) {
+    let (name, options) = (&clause.name, &clause.options);
+    let Some(workers) = lowered.shards.workers(name) else { return };
+    if body.is_log_stage(name) {
+        let text = format!("`{name}` can't be a shard: a service has one log");
+        report.error(workers.place, text, format!("write `{name}` in the chain, without brackets"));
+    } else if options.effect.is_some() {
+        let text = format!("the effect `{name}` can't be a shard: an effect has one position in the log");
+        let help = format!("write `{name}` in the chain without brackets, or declare several effects");
+        report.error(workers.place, text, help);
+    } else if options.state.is_some() && options.shard.is_none() {
+        let text = format!("the workers of `{name}` have state, but no key that assigns calls to them");
+        let help = "add the option `shard: &field`, so that calls with equal keys reach the same state";
+        report.error(workers.place, text, help);
+    }
+}

@@ -1,0 +1,82 @@
+//! Creates, resets and type-checks the user's events.
+
+use disruptor_pipeline::__private::{Kind, ReadTogether, kind};
+
+use crate::declaration::Declaration;
+
+/// An event that needs no initial value in the declaration.
+#[diagnostic::on_unimplemented(
+    message = "the slots have no initial value: `{Self}` is not `Default`",
+    note = "derive `Default`, or declare a value: `event: {Self} = value;`"
+)]
+pub trait DefaultEvent: Default {}
+
+#[diagnostic::do_not_recommend]
+impl<E: Default> DefaultEvent for E {}
+
+/// Creates the event of a declaration without an initial value.
+#[must_use]
+pub fn default_event<E: DefaultEvent>() -> E {
+    E::default()
+}
+
+/// Implemented only for the type itself.
+#[diagnostic::on_unimplemented(message = "the setting says `{Declared}`, and the field's type is `{Self}`")]
+pub trait Is<Declared> {
+    /// Returns the reference.
+    fn same(field: &mut Self) -> &mut Declared;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T> Is<T> for T {
+    #[inline(always)]
+    fn same(field: &mut T) -> &mut T {
+        field
+    }
+}
+
+/// Returns a field whose type must be the declared type. A plain return would also accept a `Box` of that type.
+#[inline(always)]
+pub fn exactly<Field: Is<Declared>, Declared>(field: &mut Field) -> &mut Declared {
+    Field::same(field)
+}
+
+/// Returns the type of a field.
+#[must_use]
+pub fn kind_of<T>(_: &T) -> Kind<T> {
+    kind()
+}
+
+/// Requires that several threads may read the value at the same time.
+#[inline(always)]
+pub fn read_together<T: ReadTogether>(_: &T) {}
+
+/// A field that still has the value of an older call.
+pub struct Stale<'a, T>(pub &'a mut T);
+
+impl<T: Clone> Stale<'_, T> {
+    /// Gives the field its initial value, and returns true. `clone_from` lets a buffer keep its capacity.
+    #[inline(always)]
+    pub fn disruptor_reset(self, initial: &T) -> bool {
+        self.0.clone_from(initial);
+        true
+    }
+}
+
+/// The method that rustc finds if the field isn't `Clone`.
+pub trait NotClone<T>: Sized {
+    /// Returns false, so that the caller takes the field from a new event.
+    #[inline(always)]
+    fn disruptor_reset(self, _: &T) -> bool {
+        false
+    }
+}
+
+impl<T> NotClone<T> for Stale<'_, T> {}
+
+/// Replaces everything but the input, whose buffers are reused.
+#[inline]
+pub fn reset_all<D: Declaration>(event: &mut D::Event) {
+    let mut old = std::mem::replace(event, D::event());
+    std::mem::swap(D::input(event), D::input(&mut old));
+}

@@ -1,0 +1,107 @@
+//! Assigns calls to the workers of a shard. Snapshots store each worker's state, so the worker of a key must
+//! never change. `std::hash::Hash` doesn't promise that.
+
+use std::sync::Arc;
+
+use twox_hash::XxHash64;
+
+use crate::slot::Header;
+
+/// The key of a shard in a service.
+///
+/// Only this crate implements the trait. Two workers could write to the same event if they disagreed on a key.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be the key of a shard in a service",
+    label = "not a key",
+    note = "the worker of a key must never change, so a key is an integer, a `bool`, a `char`, a string or bytes",
+    note = "let an earlier stage write such a key to a field"
+)]
+pub trait ShardKey: Sync + Sealed {
+    /// Returns the number that selects the worker.
+    fn number(&self) -> u64;
+}
+
+/// Can't be named outside this crate.
+pub trait Sealed {}
+
+macro_rules! numbers {
+    ($($number:ty)*) => {$(
+        impl Sealed for $number {}
+
+        #[diagnostic::do_not_recommend]
+        impl ShardKey for $number {
+            /// A key keeps its worker if its type gets wider.
+            #[inline(always)]
+            fn number(&self) -> u64 {
+                let wide = *self as i128;
+                wide as u64 ^ (wide >> 64) as u64
+            }
+        }
+    )*};
+}
+
+numbers!(u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize bool char);
+
+macro_rules! bytes {
+    ($([$($parameter:tt)*] $bytes:ty, |$key:ident| $slice:expr;)*) => {$(
+        impl<$($parameter)*> Sealed for $bytes {}
+
+        #[diagnostic::do_not_recommend]
+        impl<$($parameter)*> ShardKey for $bytes {
+            #[inline]
+            fn number(&self) -> u64 {
+                let $key = self;
+                XxHash64::oneshot(0, $slice)
+            }
+        }
+    )*};
+}
+
+bytes! {
+    [] String, |key| key.as_bytes();
+    [] &str, |key| key.as_bytes();
+    [] Box<str>, |key| key.as_bytes();
+    [] Arc<str>, |key| key.as_bytes();
+    [] Vec<u8>, |key| key;
+    [const N: usize] [u8; N], |key| key;
+}
+
+/// Returns the worker of a key. The multiplication spreads consecutive keys evenly (Fibonacci hashing).
+#[inline(always)]
+pub fn worker_of<K: ShardKey>(key: &K, workers: usize) -> usize {
+    let mixed = key.number().wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (((mixed >> 32) * workers as u64) >> 32) as usize
+}
+
+/// Returns the worker of a call in a shard without a key.
+#[inline(always)]
+#[must_use]
+pub fn in_turn(header: &Header, workers: usize) -> usize {
+    header.sequence as usize % workers
+}
+
+/// Lets rustc infer the parameter of a key function. Every worker reads every event, so events must be `Sync`.
+pub fn key_function<E: Sync, K: ShardKey, F: Fn(&E) -> K + Send>(function: F) -> F {
+    function
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stored snapshots depend on these values.
+    #[test]
+    fn the_worker_of_a_key_never_changes() {
+        assert_eq!([0_u64, 1, 2, 3, 4, u64::MAX].map(|key| worker_of(&key, 8)), [0, 4, 1, 6, 3, 3]);
+        // The published XXH64 hash of no bytes.
+        assert_eq!("".number(), 0xEF46_DB37_51D8_E999);
+    }
+
+    #[test]
+    fn a_key_keeps_its_worker_in_another_type() {
+        assert_eq!((-7_i8).number(), (-7_i64).number());
+        assert_eq!(7_u8.number(), 7_i128.number());
+        assert_eq!("anna".number(), b"anna".number());
+        assert_eq!("anna".to_owned().number(), b"anna".to_vec().number());
+    }
+}

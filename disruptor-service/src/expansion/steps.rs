@@ -1,0 +1,198 @@
+//! Turns steps into the stages of a ring, or runs the steps on one thread.
+
+use std::borrow::Borrow;
+use std::marker::PhantomData;
+
+use disruptor_pipeline::__private::{
+    Apply, Barrier, Blocking, Collect, Launch, Memory, PhasedBackoff, Ready, Stage, StageConfig, Wait,
+    Waiters, each, each_committing, event, given,
+};
+use disruptor_pipeline::HandlerResult;
+
+use crate::failure::Failure;
+use crate::slot::Slot;
+
+/// A stage's handler, and the closure that calls the handler for a slot. The closure's last parameter is true
+/// at the end of the ring's batch.
+pub struct Step<E, H, C> {
+    handler: H,
+    call: C,
+    event: PhantomData<fn(E) -> E>,
+}
+
+/// Creates a step.
+pub fn step<E, H, C>(handler: H, call: C) -> Step<E, H, C>
+where
+    H: Send,
+    C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult,
+{
+    Step { handler, call, event: PhantomData }
+}
+
+/// Creates the step of the setting `clear`, which must be declared as a stage that writes the whole event.
+pub fn clearing<E, H: FnMut(&mut E) + Send>(
+    clear: H,
+) -> Step<E, H, impl FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send> {
+    step(clear, |clear, slot: *mut Slot<E>, _| {
+        // SAFETY: a step gets a valid slot, and this step runs after all other stages.
+        let slot = unsafe { &mut *slot };
+        if slot.header.is_call() {
+            clear(&mut slot.event);
+        }
+        Ok(())
+    })
+}
+
+/// Creates a step for each worker of a shard.
+///
+/// # Errors
+/// Returns the first failure of `make`.
+pub fn workers<const WORKERS: usize, T>(
+    make: impl FnMut(usize) -> Result<T, Failure>,
+) -> Result<Shard<T, WORKERS>, Failure> {
+    (0..WORKERS).map(make).collect::<Result<_, _>>().map(Shard)
+}
+
+/// Names the error type of the closure that creates the steps.
+///
+/// # Errors
+/// Never fails.
+pub fn wired<T>(steps: T) -> Result<T, Failure> {
+    Ok(steps)
+}
+
+/// Returns the wait strategy of a service that declares none. It parks without a timeout, so an idle service
+/// uses no CPU.
+#[must_use]
+pub fn default_wait() -> PhasedBackoff<Blocking> {
+    PhasedBackoff::before(Blocking::default()).phases(100, 20)
+}
+
+/// Turns a step into a stage that doesn't see batch boundaries. If the stage fails, later stages therefore
+/// still get every slot before the failure.
+///
+/// # Safety
+/// The step must only read the header, and access the parts of the event that its stage declares.
+pub unsafe fn stage<E: Send, H: Send, C>(
+    step: Step<E, H, C>,
+) -> Stage<impl Apply<Slot<E>, HandlerSlot = Ready<H>>>
+where
+    C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send,
+{
+    let Step { handler, mut call, .. } = step;
+    // SAFETY: the caller upholds the same contract.
+    unsafe {
+        each(event(), |slot| slot, given(handler), move |handler, slot, _, _| call(handler, slot, false))
+    }
+}
+
+/// Turns a step into a stage whose work is done only at the end of a batch.
+///
+/// # Safety
+/// The same as for [`stage`].
+pub unsafe fn committing_stage<E: Send, H: Send, C>(
+    step: Step<E, H, C>,
+) -> Stage<impl Apply<Slot<E>, HandlerSlot = Ready<H>>>
+where
+    C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send,
+{
+    let Step { handler, mut call, .. } = step;
+    let call = move |handler: &mut H, slot, _, end_of_batch| call(handler, slot, end_of_batch);
+    // SAFETY: the caller upholds the same contract.
+    unsafe { each_committing(event(), |slot| slot, given(handler), call) }
+}
+
+/// Turns a step into a stage.
+pub fn one<T, S>(step: T, stage: impl FnOnce(T) -> S) -> S {
+    stage(step)
+}
+
+/// Turns the step of each worker into a stage.
+pub fn shard<T, S, const WORKERS: usize>(
+    steps: Shard<T, WORKERS>,
+    stage: impl FnMut(T) -> S,
+) -> Shard<S, WORKERS> {
+    Shard(steps.0.into_iter().map(stage).collect())
+}
+
+/// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the markers.
+pub struct Shard<T, const WORKERS: usize>(Vec<T>);
+
+impl<A, W, X, const WORKERS: usize> Shard<Stage<A, W, X>, WORKERS> {
+    /// Names the workers' threads.
+    #[must_use]
+    pub fn name(self, name: impl Into<String>) -> Self {
+        let name = name.into();
+        Self(self.0.into_iter().enumerate().map(|(at, stage)| stage.name(format!("{name}[{at}]"))).collect())
+    }
+
+    /// Pins each worker's thread to its own core.
+    #[must_use]
+    pub fn core(self, cores: impl Borrow<[usize; WORKERS]>) -> Self {
+        Self(self.0.into_iter().zip(cores.borrow()).map(|(stage, core)| stage.core(*core)).collect())
+    }
+}
+
+/// The counterpart of the runtime's `StageConfig` for a [`Shard`].
+pub trait ShardConfig<M: Memory>: Sized {
+    /// The workers' handlers.
+    type Handler: Send;
+    /// The workers' wait strategy.
+    type Wait: Wait;
+
+    /// Adds the workers, whose progress words begin at `word`.
+    ///
+    /// # Safety
+    /// The same as for `StageConfig::launch`.
+    unsafe fn launch<'a, B: Barrier<M> + Default + 'a, F: Waiters>(
+        self,
+        plan: &mut Launch<'a, M, impl Sized>,
+        word: usize,
+    ) -> Collect<'a, Self::Handler>
+    where
+        Self: 'a;
+}
+
+impl<M: Memory, S: StageConfig<M>, const WORKERS: usize> ShardConfig<M> for Shard<S, WORKERS> {
+    type Handler = Vec<S::Handler>;
+    type Wait = S::Wait;
+
+    unsafe fn launch<'a, B: Barrier<M> + Default + 'a, F: Waiters>(
+        self,
+        plan: &mut Launch<'a, M, impl Sized>,
+        word: usize,
+    ) -> Collect<'a, Self::Handler>
+    where
+        Self: 'a,
+    {
+        let mut workers = Vec::new();
+        for (at, stage) in self.0.into_iter().enumerate() {
+            // SAFETY: the caller upholds the same contract, and the shard has a word for each of its workers.
+            workers.push(unsafe { stage.launch::<B, F>(plan, word + at) });
+        }
+        Box::new(move || workers.into_iter().map(|worker| worker()).collect())
+    }
+}
+
+/// Runs a step, or all steps of a shard, on the caller's thread.
+pub trait Run<E> {
+    /// Handles a slot.
+    ///
+    /// # Errors
+    /// Returns the error of the handler.
+    fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult;
+}
+
+impl<E, H, C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult> Run<E> for Step<E, H, C> {
+    #[inline(always)]
+    fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult {
+        (self.call)(&mut self.handler, slot, false)
+    }
+}
+
+impl<E, T: Run<E>, const WORKERS: usize> Run<E> for Shard<T, WORKERS> {
+    #[inline(always)]
+    fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult {
+        self.0.iter_mut().try_for_each(|worker| worker.run(slot))
+    }
+}
