@@ -51,10 +51,20 @@ step_promises() {
   python3 ci/promises "$DISRUPTOR"
 }
 
-# The ignored tests need a nats-server, except for that of ci/lost-writes and those that others start.
+# The ignored tests need a nats-server, except for those of `lost-writes` and `fix` and those that others start.
 step_nats_tests() {
   ci/nats cargo test --quiet --tests -- --ignored --exact --skip child \
-    --skip events_that_a_disk_refused_never_count_as_durable --skip handle::joins_with_a_live_producer
+    --skip events_that_a_disk_refused_never_count_as_durable --skip handle::joins_with_a_live_producer \
+    --skip quickfix::quickfix_trades_and_recovers_gaps_in_both_directions
+}
+
+# The exchange's FIX gateway with a real client. QuickFIX's headers don't compile as C++17.
+step_fix() {
+  need c++
+  export QUICKFIX_CLIENT=${target:?}/quickfix-client QUICKFIX_DICTIONARY=${tools:?}/quickfix/FIX44.xml
+  c++ -std=c++14 -Wall -Wextra -Werror -Wno-deprecated -o "$QUICKFIX_CLIENT" \
+    examples/market/tests/quickfix/client.cpp -lquickfix -pthread
+  cargo test --quiet --test exchange -- --ignored
 }
 
 # Short runs of each topology, and of events between processes. The examples check every result.

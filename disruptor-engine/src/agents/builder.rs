@@ -23,7 +23,7 @@ use super::publisher::{StreamPublisher, Target};
 use super::routing::{Route, Taken};
 use super::shared::Shared;
 use super::{Backend, Engine, MessageType, TypedPublisher, durable, memory, resize};
-use crate::{Error, Options, Start};
+use crate::{Error, Options, Start, Stream};
 
 /// Collects the agents of an [`Engine`].
 #[must_use = "an engine runs after `start`"]
@@ -31,12 +31,18 @@ pub struct EngineBuilder<M: MessageType> {
     pub(super) agents: Vec<AgentOptions<M>>,
     pub(super) ring: Option<usize>,
     pub(super) memory: Vec<memory::Configure<M>>,
-    durable: Option<(PathBuf, Codec<M>)>,
+    durable: Option<(Log, Codec<M>)>,
     pub(super) stream: Options,
     pub(super) alerts: Option<(AlertLimits, Hook)>,
     pub(super) places: Places,
     #[cfg(feature = "config")]
     pub(super) config: Option<crate::config::EngineConfig>,
+}
+
+/// The stream of a durable engine.
+enum Log {
+    Directory(PathBuf),
+    Open(Stream),
 }
 
 impl<M: MessageType> fmt::Debug for EngineBuilder<M> {
@@ -75,7 +81,17 @@ impl<M: MessageType> EngineBuilder<M> {
     where
         M: Encode + Decode,
     {
-        Self { durable: Some((directory.into(), Codec::new())), ..self }
+        Self { durable: Some((Log::Directory(directory.into()), Codec::new())), ..self }
+    }
+
+    /// Runs durable agents on a stream that is already open, such as the outputs of a service. The stream keeps
+    /// its options, so [`stream`](Self::stream) and [`ring`](Self::ring) have no effect, and no agent may use
+    /// [`after`](AgentOptions::after).
+    pub fn on(self, stream: Stream) -> Self
+    where
+        M: Encode + Decode,
+    {
+        Self { durable: Some((Log::Open(stream), Codec::new())), ..self }
     }
 
     /// Sets the options of a durable engine's stream. The engine sets the [`order`](Options::order) option
@@ -167,9 +183,17 @@ impl<M: MessageType> EngineBuilder<M> {
         let started = Instant::now();
         let is_ordered = self.agents.iter().any(|agent| !agent.after.is_empty());
         let order = is_ordered.then(|| self.order(workers));
-        let (directory, codec) = self.durable.expect("checked before");
+        let (log, codec) = self.durable.expect("checked before");
         let ring = self.ring.unwrap_or(self.stream.ring);
-        let stream = Options { order, ring, ..self.stream }.open(directory)?;
+        let stream = match (log, self.agents.iter().find(|agent| !agent.after.is_empty())) {
+            (Log::Directory(directory), _) => Options { order, ring, ..self.stream }.open(directory)?,
+            (Log::Open(stream), None) => stream,
+            (Log::Open(_), Some(agent)) => {
+                let problem =
+                    "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
+                return Err(Error::Agent { agent: agent.name.clone(), problem: problem.to_owned() });
+            }
+        };
         let mut engine = Engine::new(Backend::Durable(stream.clone(), codec), &self.agents);
         let mut places = self.places.of(&self.agents, workers)?.into_iter();
         for options in self.agents {

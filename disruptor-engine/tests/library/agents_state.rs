@@ -400,3 +400,27 @@ fn a_full_outbox_is_emptied_before_the_backoff() {
         assert_eq!(status.outbox, 0);
     });
 }
+
+#[test]
+fn agents_run_on_a_stream_that_is_already_open() {
+    within("agents on an open stream", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        let (sender, amounts) = channel();
+        let agent = |name| {
+            let sender = sender.clone();
+            AgentOptions::stateless(name, move |deposit: &Deposit<1>, _: &mut Context<'_, Deposit<1>>| {
+                Ok(sender.send(deposit.amount)?)
+            })
+        };
+        let ordered = Engine::builder().agent(agent("a")).agent(agent("b").after("a")).on(stream.clone());
+        assert!(matches!(ordered.start(), Err(Error::Agent { agent, .. }) if agent == "b"));
+        let mut engine = Engine::builder().agent(agent("a")).on(stream.clone()).start().expect("started");
+        let publish = || stream.publisher().publish(disruptor_engine::Message::new(&[1, 50]));
+        publish().expect("published").wait().expect("committed");
+        assert_eq!(amounts.recv(), Ok(50));
+        engine.stop(LONG).expect("stopped");
+        drop(engine);
+        publish().expect("the stream is still open").wait().expect("committed");
+    });
+}

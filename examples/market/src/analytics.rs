@@ -18,7 +18,7 @@ pub struct Figures {
     /// How much was traded.
     pub volume: u64,
     /// The sum of price times quantity.
-    pub value: u64,
+    pub value: u128,
     /// The present minute.
     pub bar: Bar,
     /// The mean of the logarithmic returns between trades, and the sum of their squared deviations from the
@@ -51,8 +51,9 @@ impl Figures {
             *squares += distance * (log - *mean);
         }
         self.trades += 1;
-        self.volume += trade.quantity;
-        self.value += trade.price * trade.quantity;
+        // The trades of other venues have no limits on price and quantity.
+        self.volume = self.volume.saturating_add(trade.quantity);
+        self.value = self.value.saturating_add(u128::from(trade.price) * u128::from(trade.quantity));
         let time = trade.time - trade.time % MINUTE;
         let mut finished = None;
         if self.bar.time != time || self.bar.volume == 0 {
@@ -61,7 +62,7 @@ impl Figures {
         }
         let [_, high, low, close] = &mut self.bar.prices;
         (*high, *low, *close) = (trade.price.max(*high), trade.price.min(*low), trade.price);
-        self.bar.volume += trade.quantity;
+        self.bar.volume = self.bar.volume.saturating_add(trade.quantity);
         finished
     }
 }

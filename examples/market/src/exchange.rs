@@ -1,26 +1,40 @@
-//! Starts the agents.
+//! Starts and stops the order path and the agents.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use disruptor_engine::{AgentOptions, BoxError, Engine, Options, Start, Stream};
+use disruptor_engine::{AgentOptions, BoxError, Engine, Options, Stream};
 
 use crate::analytics::{Analytics, Figures};
-use crate::message::{Market, Symbol};
-use crate::risk::Risk;
+use crate::matching::Matching;
+use crate::message::{Command, Market, Symbol};
+use crate::migration::Opening;
+use crate::service::{Gate, Orders, OrdersService, RING_SLOTS};
 use crate::storage::Storage;
-use crate::trading::{State, Trading};
+
+/// How long a call or a stop may take.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running exchange.
 #[derive(Debug)]
 pub struct Exchange {
-    /// Runs the agents.
+    /// The order path.
+    pub orders: OrdersService,
+    /// Runs the agents, on the outputs of the order path.
     pub engine: Engine<Market>,
-    /// The books and positions.
-    pub state: Arc<Mutex<State>>,
     /// The figures of each symbol.
     pub figures: Arc<Mutex<BTreeMap<Symbol, Figures>>>,
+}
+
+/// Starts only the order path. `matching` is the state that the first command of the log meets.
+///
+/// # Errors
+/// Returns an error if the directory can't be used, or if the recovery fails.
+pub fn start_orders(directory: &Path, matching: Matching) -> Result<OrdersService, BoxError> {
+    let log = Options::new().ring(RING_SLOTS);
+    Ok(Orders { matching }.service().log(log).timeout(TIMEOUT).start(directory)?)
 }
 
 impl Exchange {
@@ -29,62 +43,62 @@ impl Exchange {
     /// # Errors
     /// Returns an error if its files can't be used.
     pub fn start(directory: &Path) -> Result<Self, BoxError> {
+        let orders = directory.join("orders");
+        let Opening { matching, figures: opening_figures, first_row, .. } = Opening::of(directory, &orders)?;
+        let has_twaps = !matching.twaps.is_empty();
+        let orders = start_orders(&orders, matching)?;
+        if has_twaps {
+            Gate::new(orders.clone()).call(&Command::Resume)?;
+        }
         // Open the storage once here, so that a bad path fails at startup rather than inside the agent.
-        drop(Storage::open(directory)?);
-        let (state, figures) = (Arc::<Mutex<State>>::default(), Arc::<Mutex<BTreeMap<_, _>>>::default());
-        let (own_state, own_figures, files) =
-            (Arc::clone(&state), Arc::clone(&figures), directory.to_owned());
-        let trading = move || {
-            *own_state.lock().expect("no panic while it is locked") = State::default();
-            Trading { state: Arc::clone(&own_state) }
-        };
+        drop(Storage::open(directory, first_row)?);
+        let figures = Arc::<Mutex<BTreeMap<_, _>>>::default();
+        let (own_figures, files) = (Arc::clone(&figures), directory.to_owned());
         let analytics = move || {
-            own_figures.lock().expect("no panic while it is locked").clear();
+            own_figures.lock().expect("no panic while it is locked").clone_from(&opening_figures);
             Analytics { figures: Arc::clone(&own_figures) }
         };
-        let storage = move || Storage::open(&files).expect("it could be opened before");
-        let engine =
-            Engine::builder()
-                .agent(AgentOptions::new("risk", Risk::default))
-                .agent(AgentOptions::new("trading", trading).messages_per_snapshot(100_000))
-                .agent(AgentOptions::new("analytics", analytics))
-                .agent(AgentOptions::new("storage", storage).accepts(|message| {
-                    matches!(message, Market::Trade(_) | Market::Bar(_) | Market::Alert(..))
-                }))
-                // The id window must be large enough to deduplicate the orders that a restarted feed sends
-                // again.
-                .stream(Options::new().id_window(1_000_000))
-                .durable(directory.join("stream"))
-                .start()?;
-        Ok(Self { engine, state, figures })
+        let storage = move || Storage::open(&files, first_row).expect("it could be opened before");
+        let engine = Engine::builder()
+            .agent(AgentOptions::new("analytics", analytics))
+            .agent(AgentOptions::new("storage", storage))
+            .on(orders.outputs().ok_or("the order path has stopped")?)
+            .start()?;
+        Ok(Self { orders, engine, figures })
     }
 
-    /// Returns the stream of all messages.
+    /// Returns a new gate to the order path.
     #[must_use]
-    pub fn stream(&self) -> &Stream {
-        self.engine.stream().expect("the exchange is durable")
+    pub fn gate(&self) -> Gate {
+        Gate::new(self.orders.clone())
     }
 
-    /// Returns the number of the last order, so that a feed can resume there. Searches backwards, because the
-    /// agents may have published many messages since.
+    /// Returns the stream of trades, bars, alerts and reports.
+    #[must_use]
+    pub fn outputs(&self) -> &Stream {
+        self.engine.stream().expect("the engine is durable")
+    }
+
+    /// Returns a copy of the books and positions.
     ///
     /// # Errors
-    /// Returns an error if the stream can't be read.
-    pub fn last_order(&self) -> Result<Option<u64>, BoxError> {
-        const PART: i64 = 100_000;
-        let stream = self.stream();
-        let (first, mut end) = (stream.first_sequence()?, stream.committed());
-        let mut last = None;
-        while last.is_none() && end > first {
-            let begin = first.max(end - PART);
-            let mut events = stream.consumer(Start::At(begin));
-            while let Some(event) = events.try_next()?.filter(|event| event.sequence < end) {
-                if let Ok(Market::Order(order)) = event.decode_payload() {
-                    last = last.max(Some(order.id));
-                }
+    /// Returns an error if the order path has stopped.
+    pub fn matching(&self) -> Result<Matching, BoxError> {
+        Ok(self.orders.query(Matching::clone)?.value)
+    }
+
+    /// Stops the order path, and then stops the agents once they have stored all outputs.
+    ///
+    /// # Errors
+    /// Returns an error if the order path has failed or an agent has halted.
+    pub fn stop(&mut self) -> Result<(), BoxError> {
+        self.orders.stop()?;
+        while !self.engine.is_idle() {
+            if let Some(reason) = self.engine.agents().into_iter().find_map(|agent| agent.halted) {
+                return Err(reason.into());
             }
-            end = begin;
+            std::thread::sleep(Duration::from_millis(1));
         }
-        Ok(last)
+        Ok(self.engine.stop(TIMEOUT)?)
     }
 }

@@ -1,21 +1,24 @@
-//! A small exchange: four agents and a gateway on one durable stream.
+//! A small exchange: a declared service that matches orders, and two agents that read its outputs.
 //!
-//! | agent | file | does |
+//! | part | file | job |
 //! |---|---|---|
-//! | ingestion | `ingestion/` | takes orders from FIX, WebSocket and CSV |
-//! | risk | `risk.rs` | accepts or refuses them |
-//! | trading | `trading.rs`, `book.rs` | matches them, and spreads large ones over time |
+//! | ingestion | `ingestion/` | receives commands over FIX and WebSocket, and from CSV files |
+//! | order path | `service.rs` | journals, decodes, checks and executes the commands, and replies |
+//! | | `risk.rs`, `matching.rs`, `book.rs`, `tickets.rs` | the limits, and the state machine with its parts |
 //! | analytics | `analytics.rs` | computes bars, VWAP and volatility |
 //! | storage | `storage.rs` | writes trades and bars to SQLite and to compressed files |
 //!
-//! `docs/library/exchange.md` walks through it.
+//! `docs/library/exchange.md` walks through the code.
 
 pub mod analytics;
 pub mod book;
 pub mod exchange;
 pub mod feed;
 pub mod ingestion;
+pub mod matching;
 pub mod message;
+pub mod migration;
 pub mod risk;
+pub mod service;
 pub mod storage;
-pub mod trading;
+mod tickets;

@@ -1,29 +1,33 @@
 //! Runs a small exchange on a feed of orders: `cargo run --release -p market -- --help`.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::BoxError;
-use market::analytics;
 use market::exchange::Exchange;
-use market::feed;
-use market::ingestion::{Gate, csv, fix, websocket};
+use market::ingestion::{csv, fix, websocket};
+use market::matching::Matching;
+use market::message::Command;
+use market::{analytics, feed};
 
 const HELP: &str = "\
-Runs a small exchange of four agents on a durable stream.
+Runs a small exchange: a declared service that matches orders, and two agents that read its trades.
 
   market [--orders N] [--data DIR]   runs N generated orders, 200,000 by default, and ends with a summary
   market --rate N                    sends N orders a second, instead of as many as the exchange takes
   market --csv FILE [--data DIR]     runs the orders of a file, or takes its trades
   market --serve [--data DIR]        takes orders until it is ended: FIX 4.4 on 127.0.0.1:9878, JSON over
                                      WebSocket on 9879, and shows figures on http://127.0.0.1:9880
-  market --serve --port N            does so on the ports N, N + 1 and N + 2
+  market --serve --port N            uses the ports N, N + 1 and N + 2, or any free ports if N is 0
 
 Started again with the same DIR, it continues where it stopped, also after a crash.";
+
+/// The feed generates this many orders at a time.
+const MAX_FEED_ORDERS: u64 = 100_000;
 
 fn main() -> ExitCode {
     match run() {
@@ -55,44 +59,49 @@ fn run() -> Result<(), BoxError> {
             other => return Err(other.unexpected().into()),
         }
     }
+    if rate.is_nan() || rate < 0.001 {
+        return Err("--rate must be at least 0.001".into());
+    }
     let scratch = std::env::temp_dir().join(format!("market-{}", std::process::id()));
     let is_kept = data.is_some();
     let directory = data.unwrap_or_else(|| scratch.clone());
     std::fs::create_dir_all(&directory)?;
     let mut exchange = Exchange::start(&directory)?;
-    let first = exchange.last_order()?.map_or(0, |last| last + 1);
-    let mut gate = Gate::new(exchange.engine.publisher(), first);
     if serves {
-        return serve(&exchange, &gate, port);
+        return serve(&exchange, &directory, port);
     }
-    let begun = Instant::now();
+    let (begun, first, mut gate) = (Instant::now(), exchange.matching()?.next_id, exchange.gate());
+    let (running, finished) = channel::<()>();
     let feed = thread::spawn(move || -> Result<(), BoxError> {
-        match file {
-            // Orders in a file have no order numbers, so every run treats them as new orders.
-            Some(file) => {
-                csv::read(&file)?.into_iter().try_for_each(|message| gate.import(message).map(drop))?
+        let _running = running;
+        if let Some(file) = file {
+            // Orders in a file have no ids, so every run treats them as new orders.
+            let refused = gate.call_all(&csv::read(&file)?)?;
+            if refused > 0 {
+                eprintln!("the risk checks refused {refused} orders");
             }
-            None => {
-                for id in first..orders {
-                    let due = Duration::from_secs_f64((id - first) as f64 / rate);
-                    thread::sleep(due.saturating_sub(begun.elapsed()));
-                    let _ = gate.repeat(feed::order(id, orders))?;
-                }
-            }
+            return Ok(());
+        }
+        let mut next = first;
+        while next < orders {
+            let due = first.saturating_add((begun.elapsed().as_secs_f64() * rate) as u64).saturating_add(1);
+            let ids = next..due.min(orders).min(next + MAX_FEED_ORDERS);
+            next = ids.end;
+            gate.call_all(&ids.map(|id| Command::New(feed::order(id, orders))).collect::<Vec<_>>())?;
+            thread::sleep(
+                Duration::from_secs_f64((next - first) as f64 / rate).saturating_sub(begun.elapsed()),
+            );
         }
         Ok(())
     });
-    while !feed.is_finished() {
-        thread::sleep(Duration::from_millis(500));
+    while finished.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout) {
         show(&exchange);
     }
     feed.join().map_err(|_| "the feed has panicked")??;
-    while !exchange.engine.is_idle() {
-        thread::sleep(Duration::from_millis(10));
-    }
-    let elapsed = begun.elapsed();
-    exchange.engine.stop(Duration::from_secs(60))?;
-    summarise(&exchange, elapsed)?;
+    let matching = exchange.matching()?;
+    exchange.stop()?;
+    summarise(&exchange, &matching)?;
+    eprintln!("{} orders in {:.1?}", matching.next_id - first, begun.elapsed());
     drop(exchange);
     if !is_kept {
         std::fs::remove_dir_all(scratch)?;
@@ -109,18 +118,15 @@ fn show(exchange: &Exchange) {
 }
 
 /// Prints the result. It is the same after any number of crashes.
-fn summarise(exchange: &Exchange, elapsed: Duration) -> Result<(), BoxError> {
-    let state = exchange.state.lock().map_err(|_| "an agent has panicked")?;
+fn summarise(exchange: &Exchange, matching: &Matching) -> Result<(), BoxError> {
     let figures = exchange.figures.lock().map_err(|_| "an agent has panicked")?;
     println!("symbol    trades      volume     vwap  volatility  waiting orders");
     for (symbol, own) in figures.iter() {
-        let waiting = state.books.get(symbol).map_or(0, |book| book.len());
+        let waiting = matching.books.orders().filter(|order| order.symbol == *symbol).count();
         let (vwap, volatility) = (own.vwap() / 100.0, own.volatility());
         println!("{symbol:8}{:8}{:12}{vwap:9.2}{volatility:12.6}{waiting:16}", own.trades, own.volume);
     }
-    println!("trades {}", state.trades);
-    let messages = exchange.stream().committed();
-    eprintln!("{messages} messages in {elapsed:.1?}");
+    println!("trades {}", matching.accounts.trades);
     for agent in exchange.engine.agents() {
         let Some(latency) = agent.latency else { continue };
         eprintln!(
@@ -131,16 +137,26 @@ fn summarise(exchange: &Exchange, elapsed: Duration) -> Result<(), BoxError> {
     Ok(())
 }
 
-fn serve(exchange: &Exchange, gate: &Gate, port: u16) -> Result<(), BoxError> {
-    let address = |offset: u16| ("127.0.0.1", port.saturating_add(offset));
-    let fix = TcpListener::bind(address(0))?;
-    let websocket = TcpListener::bind(address(1))?;
-    let http = tiny_http::Server::http(address(2)).map_err(|error| error.to_string())?;
-    let figures = Arc::clone(&exchange.figures);
+fn serve(exchange: &Exchange, directory: &Path, port: u16) -> Result<(), BoxError> {
+    let listen = |offset: u16| {
+        let port = if port == 0 { 0 } else { port.saturating_add(offset) };
+        TcpListener::bind(("127.0.0.1", port))
+            .map_err(|error| format!("can't listen on port {port}: {error}"))
+    };
+    let (fix, websocket, http) = (listen(0)?, listen(1)?, listen(2)?);
+    println!(
+        "FIX on {}, WebSocket on {}, HTTP on {}",
+        fix.local_addr()?,
+        websocket.local_addr()?,
+        http.local_addr()?
+    );
+    let http = tiny_http::Server::from_listener(http, None)?;
+    let (outputs, sessions, figures) = (exchange.outputs(), directory.join("fix"), &exchange.figures);
+    let (fix_gate, websocket_gate) = (exchange.gate(), exchange.gate());
     thread::scope(|scope| {
-        scope.spawn(|| fix::serve(&fix, gate, exchange.stream(), &exchange.state));
-        scope.spawn(|| websocket::serve(&websocket, gate));
-        scope.spawn(|| analytics::serve(&http, &figures));
+        scope.spawn(move || fix::serve(&fix, &fix_gate, outputs, &sessions));
+        scope.spawn(move || websocket::serve(&websocket, &websocket_gate));
+        scope.spawn(|| analytics::serve(&http, figures));
         loop {
             thread::sleep(Duration::from_secs(5));
             show(exchange);

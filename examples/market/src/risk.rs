@@ -1,70 +1,109 @@
-//! The agent that checks orders before they reach the book.
+//! The checks that an order must pass before it reaches the book.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
-use disruptor_engine::{Agent, BoxError, Context};
+use foldhash::fast::RandomState;
+use serde::{Deserialize, Serialize};
 
-use crate::message::{Market, Order, Side};
+use crate::message::client::Action;
+use crate::message::{Command, MAX_EXPOSURE, MAX_PRICE, MAX_QUANTITY, Order, Refusal, Side, Symbol};
 
-/// The largest order.
-const MAX_QUANTITY: u64 = 10_000;
-/// The maximum net exposure: the difference between an account's buy and sell orders.
-const MAX_EXPOSURE: i64 = 1_000_000;
-/// The exposure at which an account raises an alert.
-const HIGH_EXPOSURE: i64 = MAX_EXPOSURE / 5 * 4;
+/// The exposure above which an account raises an alert.
+pub const HIGH_EXPOSURE: i64 = MAX_EXPOSURE / 5 * 4;
 
-/// Accepts or refuses each order.
-#[derive(Debug, Default)]
-pub struct Risk {
-    /// The position that each account would have if all its orders were filled.
-    exposures: BTreeMap<u32, i64>,
+/// Checks the limits that depend only on the command itself.
+///
+/// # Errors
+/// Returns the limit that the command violates.
+#[inline]
+pub fn check(command: &Command) -> Result<(), Refusal> {
+    match command {
+        Command::New(order) => check_order(order),
+        Command::Move { price, .. } => check_limit_price(*price),
+        Command::Twap(twap) if twap.parts == 0 => Err(Refusal::Quantity),
+        Command::Twap(twap) => check_order(&twap.part),
+        Command::Client(request) => match request.action {
+            Action::New | Action::Immediate => check_order(&request.order),
+            Action::Replace => check_order(&request.order).and(check_limit_price(request.order.price)),
+            Action::Cancel | Action::Status => Ok(()),
+        },
+        Command::Nothing | Command::Cancel { .. } | Command::Trade(_) | Command::Resume => Ok(()),
+    }
 }
 
-impl Risk {
-    /// Returns whether the account's exposure has become high, or why the order is refused.
-    fn check(&mut self, order: &Order) -> Result<bool, String> {
-        if order.quantity == 0 || order.quantity > MAX_QUANTITY {
-            return Err(format!("the quantity must be from 1 to {MAX_QUANTITY}"));
+#[inline]
+fn check_order(order: &Order) -> Result<(), Refusal> {
+    if !(1..=MAX_QUANTITY).contains(&order.quantity) {
+        Err(Refusal::Quantity)
+    } else if order.price > MAX_PRICE {
+        Err(Refusal::Price)
+    } else if order.symbol == Symbol::default() {
+        Err(Refusal::Symbol)
+    } else {
+        Ok(())
+    }
+}
+
+#[inline]
+fn check_limit_price(price: u64) -> Result<(), Refusal> {
+    if (1..=MAX_PRICE).contains(&price) { Ok(()) } else { Err(Refusal::Price) }
+}
+
+/// The position that each account would have if all its resting orders were filled.
+///
+/// A cancel releases the order's unfilled quantity, which only the book knows. Therefore the matching stage
+/// owns this state, and the risk stage doesn't.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<u32, i64>", into = "BTreeMap<u32, i64>")]
+pub struct Exposures(HashMap<u32, i64, RandomState>);
+
+impl Exposures {
+    /// Adds a quantity of this order to the exposure of its account. Returns whether the exposure has just
+    /// become high.
+    ///
+    /// # Errors
+    /// Returns an error, and adds nothing, if the exposure would grow beyond the limit.
+    #[inline]
+    pub fn reserve(&mut self, order: &Order, quantity: u64) -> Result<bool, Refusal> {
+        let exposure = self.0.entry(order.account).or_default();
+        let (before, after) = (exposure.abs(), *exposure + signed(order, quantity));
+        if after.abs() > MAX_EXPOSURE && after.abs() > before {
+            return Err(Refusal::Exposure);
         }
-        let quantity = order.quantity as i64;
-        let exposure = self.exposures.entry(order.account).or_default();
-        let after = *exposure + if order.side == Side::Buy { quantity } else { -quantity };
-        if after.abs() > MAX_EXPOSURE && after.abs() > exposure.abs() {
-            return Err(format!("the account would have {after}, and {MAX_EXPOSURE} is the most"));
-        }
-        let was_high = exposure.abs() > HIGH_EXPOSURE;
         *exposure = after;
-        Ok(!was_high && after.abs() > HIGH_EXPOSURE)
+        Ok(before <= HIGH_EXPOSURE && after.abs() > HIGH_EXPOSURE)
+    }
+
+    /// Removes a quantity of this order that will never trade.
+    #[inline]
+    pub fn release(&mut self, order: &Order, quantity: u64) {
+        self.adjust(order.account, -signed(order, quantity));
+    }
+
+    /// Changes an account's exposure without checking the limit.
+    #[inline]
+    pub fn adjust(&mut self, account: u32, change: i64) {
+        *self.0.entry(account).or_default() += change;
     }
 }
 
-impl Agent<Market> for Risk {
-    fn handle(&mut self, message: &Market, context: &mut Context<'_, Market>) -> Result<(), BoxError> {
-        let Market::Order(order) = message else { return Ok(()) };
-        let is_high = match self.check(order) {
-            Ok(is_high) => {
-                context.publish(Market::Accepted(order.clone()))?;
-                is_high
-            }
-            Err(reason) => {
-                context.publish(Market::Refused(order.id, reason))?;
-                false
-            }
-        };
-        if is_high {
-            let reason = format!("its orders come to more than {HIGH_EXPOSURE}");
-            context.publish(Market::Alert(order.account, reason))?;
-        }
-        Ok(())
-    }
+/// Returns the quantity, negated if the order sells.
+#[inline]
+#[must_use]
+pub fn signed(order: &Order, quantity: u64) -> i64 {
+    if order.side == Side::Buy { quantity as i64 } else { -(quantity as i64) }
+}
 
-    fn save(&self) -> Option<Vec<u8>> {
-        serde_json::to_vec(&self.exposures).ok()
+impl From<BTreeMap<u32, i64>> for Exposures {
+    fn from(sorted: BTreeMap<u32, i64>) -> Self {
+        Self(sorted.into_iter().collect())
     }
+}
 
-    fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
-        self.exposures = serde_json::from_slice(state)?;
-        Ok(())
+/// Equal states must have equal snapshots, so the accounts are saved in sorted order.
+impl From<Exposures> for BTreeMap<u32, i64> {
+    fn from(exposures: Exposures) -> Self {
+        exposures.0.into_iter().collect()
     }
 }
 
@@ -74,11 +113,13 @@ mod tests {
 
     #[test]
     fn an_account_with_a_high_exposure_is_reported_once_and_then_refused() {
-        let mut risk = Risk::default();
-        let order = Order { quantity: MAX_QUANTITY, ..Order::default() };
-        let results: Vec<_> = (0..101).map(|_| risk.check(&order)).collect();
+        let (mut exposures, buy) = (Exposures::default(), Order::default());
+        let results: Vec<_> = (0..101).map(|_| exposures.reserve(&buy, MAX_QUANTITY)).collect();
         let reports: Vec<_> = (0..101).filter(|at| results[*at] == Ok(true)).collect();
         assert_eq!((reports, results.iter().filter(|result| result.is_err()).count()), (vec![80], 1));
-        assert_eq!(risk.check(&Order { side: Side::Sell, ..order }), Ok(false), "selling lowers it");
+        assert_eq!(exposures.reserve(&Order { side: Side::Sell, ..buy }, 5), Ok(false), "selling lowers it");
+        exposures.release(&buy, 5);
+        assert_eq!(exposures.reserve(&buy, 10), Ok(false));
+        assert_eq!(exposures.reserve(&buy, 1), Err(Refusal::Exposure));
     }
 }

@@ -16,6 +16,8 @@ use crate::message::{Bar, Market, Trade};
 pub struct Storage {
     connection: Connection,
     history: PathBuf,
+    /// Added to each sequence, so that new rows follow the rows of a migrated exchange.
+    first_row: i64,
     // The engine saves an agent through a shared reference.
     waiting: RefCell<Waiting>,
 }
@@ -33,7 +35,7 @@ impl Storage {
     ///
     /// # Errors
     /// Returns an error if that fails.
-    pub fn open(directory: &Path) -> Result<Self, BoxError> {
+    pub fn open(directory: &Path, first_row: i64) -> Result<Self, BoxError> {
         let history = directory.join("history");
         std::fs::create_dir_all(&history)?;
         let connection = Connection::open(directory.join("market.sqlite"))?;
@@ -46,10 +48,25 @@ impl Storage {
                  open INTEGER, high INTEGER, low INTEGER, close INTEGER, volume INTEGER);
              CREATE TABLE IF NOT EXISTS alerts (sequence INTEGER PRIMARY KEY, account INTEGER, reason TEXT);",
         )?;
-        Ok(Self { connection, history, waiting: RefCell::default() })
+        Ok(Self { connection, history, first_row, waiting: RefCell::default() })
     }
 
-    fn write(&self) -> Result<(), BoxError> {
+    /// Buffers a message, if it is a trade, a bar or an alert.
+    pub fn add(&mut self, sequence: i64, message: &Market) {
+        let (waiting, row) = (self.waiting.get_mut(), self.first_row + sequence);
+        match message {
+            Market::Trade(trade) => waiting.trades.push((row, trade.clone())),
+            Market::Bar(bar) => waiting.bars.push((row, bar.clone())),
+            Market::Alert(account, reason) => waiting.alerts.push((row, *account, reason.clone())),
+            Market::Nothing | Market::Report(_) => {}
+        }
+    }
+
+    /// Writes the buffered messages.
+    ///
+    /// # Errors
+    /// Returns an error if the database or a file can't be written.
+    pub fn write(&self) -> Result<(), BoxError> {
         let mut waiting = self.waiting.borrow_mut();
         let transaction = self.connection.unchecked_transaction()?;
         {
@@ -107,21 +124,15 @@ impl Storage {
             file.write_all(b"\n")?;
         }
         file.into_inner()?.finish()?.sync_all()?;
-        Ok(std::fs::rename(unfinished, path)?)
+        std::fs::rename(unfinished, path)?;
+        // The engine stores the agent's position next, so the new name must survive a power failure.
+        Ok(File::open(&self.history)?.sync_all()?)
     }
 }
 
 impl Agent<Market> for Storage {
     fn handle(&mut self, message: &Market, context: &mut Context<'_, Market>) -> Result<(), BoxError> {
-        let waiting = self.waiting.get_mut();
-        match message {
-            Market::Trade(trade) => waiting.trades.push((context.sequence(), trade.clone())),
-            Market::Bar(bar) => waiting.bars.push((context.sequence(), bar.clone())),
-            Market::Alert(account, reason) => {
-                waiting.alerts.push((context.sequence(), *account, reason.clone()));
-            }
-            _ => {}
-        }
+        self.add(context.sequence(), message);
         Ok(())
     }
 

@@ -6,29 +6,23 @@ use disruptor_crash::{Harness, Run, directory};
 use disruptor_engine::BoxError;
 use market::exchange::Exchange;
 use market::feed;
-use market::ingestion::Gate;
-use market::trading::State;
-use testkit::{LONG, Patience};
+use market::matching::Matching;
+use market::message::Command;
 
 const ORDERS: u64 = 150;
 
-/// Sends all orders, and returns the books and positions in the end.
-fn trade(directory: &Path) -> Result<State, BoxError> {
+/// Sends the orders that the exchange doesn't have yet. Returns the books and positions in the end, and the
+/// number of trades that the analytics agent has seen.
+fn trade(directory: &Path) -> Result<(Matching, u64), BoxError> {
     let mut exchange = Exchange::start(directory)?;
-    let mut gate = Gate::new(exchange.engine.publisher(), 0);
-    for id in 0..ORDERS {
-        let _ = gate.repeat(feed::order(id, ORDERS))?;
+    let ids = exchange.matching()?.next_id..ORDERS;
+    for orders in ids.map(|id| Command::New(feed::order(id, ORDERS))).collect::<Vec<_>>().chunks(10) {
+        exchange.gate().call_all(orders)?;
     }
-    let mut patience = Patience::default();
-    while !exchange.engine.is_idle() {
-        if patience.is_over() {
-            return Err(format!("it hangs: {:?}", exchange.engine.agents()).into());
-        }
-        std::thread::sleep(std::time::Duration::from_millis(1));
-    }
-    exchange.engine.stop(LONG)?;
-    let state = exchange.state.lock().map_err(|_| "an agent has panicked")?.clone();
-    Ok(state)
+    let matching = exchange.matching()?;
+    exchange.stop()?;
+    let figures = exchange.figures.lock().map_err(|_| "an agent has panicked")?;
+    Ok((matching, figures.values().map(|figures| figures.trades).sum()))
 }
 
 #[test]
@@ -41,13 +35,15 @@ fn child() {
 fn books_and_positions_survive_random_kills() {
     let calm = tempfile::tempdir().expect("a directory");
     let expected = trade(calm.path()).expect("all orders are handled");
-    assert!(expected.trades > 0);
+    assert!(expected.1 > 0 && expected.1 == expected.0.accounts.trades);
     let check = |run: &Run| {
-        let state = trade(&run.directory).map_err(|error| error.to_string())?;
+        let directory = run.directory.clone();
+        let state =
+            testkit::within("a restart", move || trade(&directory).map_err(|error| error.to_string()))?;
         if state == expected {
             Ok(())
         } else {
-            Err(format!("{} trades instead of {}, or other books", state.trades, expected.trades))
+            Err(format!("{} trades instead of {}, or other books", state.1, expected.1))
         }
     };
     let number =

@@ -7,7 +7,7 @@ use disruptor_engine::BoxError;
 use encoding_rs_io::DecodeReaderBytes;
 
 use super::price;
-use crate::message::{Market, Order, Side, Trade};
+use crate::message::{Command, Order, Side, Trade};
 
 /// The columns, with their alternative names.
 const COLUMNS: [(&str, &[&str]); 6] = [
@@ -25,7 +25,7 @@ const COLUMNS: [(&str, &[&str]); 6] = [
 ///
 /// # Errors
 /// Returns the first error, with its line.
-pub fn read(path: &Path) -> Result<Vec<Market>, BoxError> {
+pub fn read(path: &Path) -> Result<Vec<Command>, BoxError> {
     let mut text = String::new();
     DecodeReaderBytes::new(std::fs::File::open(path)?).read_to_string(&mut text).map_err(|error| {
         let remedy = "if the file opens elsewhere, save it as CSV in UTF-8";
@@ -34,7 +34,7 @@ pub fn read(path: &Path) -> Result<Vec<Market>, BoxError> {
     parse(&text).map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
-fn parse(text: &str) -> Result<Vec<Market>, String> {
+fn parse(text: &str) -> Result<Vec<Command>, String> {
     // Some spreadsheets declare their separator in the first line.
     let text = text.strip_prefix("sep=").and_then(|rest| Some(rest.split_once('\n')?.1)).unwrap_or(text);
     let first = text.lines().next().unwrap_or_default();
@@ -67,7 +67,7 @@ fn parse(text: &str) -> Result<Vec<Market>, String> {
         let line = row.position().map_or(0, csv::Position::line);
         let [account, symbol, side, limit, quantity, time] =
             places.map(|(_, place)| place.and_then(|place| row.get(place)).unwrap_or_default());
-        let message = || -> Result<Market, String> {
+        let message = || -> Result<Command, String> {
             let number = |name: &str, text: &str| {
                 text.parse::<u64>().map_err(|_| format!("`{text}` is no {name}: write a whole number"))
             };
@@ -78,7 +78,7 @@ fn parse(text: &str) -> Result<Vec<Market>, String> {
                 if price == 0 || quantity == 0 {
                     return Err("a trade needs a price and a quantity above zero".to_owned());
                 }
-                return Ok(Market::Trade(Trade { symbol, price, quantity, time, ..Trade::default() }));
+                return Ok(Command::Trade(Trade { symbol, price, quantity, time, ..Trade::default() }));
             }
             let side = match side.to_lowercase().as_str() {
                 "buy" | "b" | "1" => Side::Buy,
@@ -92,7 +92,7 @@ fn parse(text: &str) -> Result<Vec<Market>, String> {
                 "" => return Err("the price is missing: write `any` to take every price".to_owned()),
                 _ => price(limit)?,
             };
-            Ok(Market::Order(Order { id: 0, account, symbol, side, price, quantity, time, filled: 0 }))
+            Ok(Command::New(Order { id: 0, account, symbol, side, price, quantity, time, filled: 0 }))
         };
         messages.push(message().map_err(|error| format!("line {line}: {error}"))?);
     }
@@ -117,12 +117,12 @@ mod tests {
             read(&path).expect("readable")
         };
         let expected = read_bytes(plain.as_bytes());
-        let [Market::Order(first), Market::Order(second)] = &expected[..] else { panic!("{expected:?}") };
+        let [Command::New(first), Command::New(second)] = &expected[..] else { panic!("{expected:?}") };
         assert_eq!((first.price, second.side), (10_125, Side::Sell));
         assert_eq!(read_bytes(&utf16), expected);
         assert_eq!(read_bytes(tabs.as_bytes()), expected);
         let trades = read_bytes(b"Ticker;Size;Price\r\nacme;7;1,5\r\n");
-        let [Market::Trade(trade)] = &trades[..] else { panic!("{trades:?}") };
+        let [Command::Trade(trade)] = &trades[..] else { panic!("{trades:?}") };
         assert_eq!((trade.symbol.to_string().as_str(), trade.quantity, trade.price), ("ACME", 7, 150));
     }
 

@@ -1,16 +1,21 @@
-//! Orders as JSON over WebSocket:
-//! `{"account": 7, "symbol": "ACME", "side": "buy", "price": 10125, "quantity": 5}`.
+//! Commands as JSON over WebSocket. Prices are in hundredths.
 //!
-//! `{"part": {…}, "parts": 10, "pause": 60000}` sends such an order ten times, one a minute.
+//! | to | send |
+//! |---|---|
+//! | place an order | `{"account": 7, "symbol": "ACME", "side": "buy", "price": 10125, "quantity": 5}` |
+//! | place an order ten times, once a minute | `{"part": {…}, "parts": 10, "pause": 60000}` |
+//! | change a price | `{"move": 42, "account": 7, "price": 10150}` |
+//! | cancel | `{"cancel": 42, "account": 7}` |
 
 use std::net::{TcpListener, TcpStream};
 use std::thread;
 
 use disruptor_engine::BoxError;
+use serde_json::{Value, from_value, json};
 use tungstenite::Message;
 
-use super::Gate;
-use crate::message::{Order, Twap};
+use crate::message::{Command, Reply};
+use crate::service::Gate;
 
 /// Accepts connections until the process exits.
 pub fn serve(listener: &TcpListener, gate: &Gate) {
@@ -23,14 +28,35 @@ pub fn serve(listener: &TcpListener, gate: &Gate) {
     }
 }
 
-#[derive(serde::Deserialize)]
-#[serde(untagged)]
-enum Request {
-    Twap(Twap),
-    Order(Order),
+fn parse(text: &str) -> serde_json::Result<Command> {
+    #[derive(serde::Deserialize)]
+    struct Cancel {
+        cancel: u64,
+        account: u32,
+    }
+    #[derive(serde::Deserialize)]
+    struct Move {
+        r#move: u64,
+        account: u32,
+        price: u64,
+    }
+    let request: Value = serde_json::from_str(text)?;
+    if request.get("cancel").is_some() {
+        from_value(request).map(|Cancel { cancel, account }| Command::Cancel { id: cancel, account })
+    } else if request.get("move").is_some() {
+        from_value(request).map(|Move { r#move, account, price }| Command::Move {
+            id: r#move,
+            account,
+            price,
+        })
+    } else if request.get("part").is_some() {
+        from_value(request).map(Command::Twap)
+    } else {
+        from_value(request).map(Command::New)
+    }
 }
 
-/// Responds to each order with its order number once the order is on disk, or with an error.
+/// Responds to each command with the order's id once the command is durable and executed.
 fn talk(connection: TcpStream, mut gate: Gate) -> Result<(), BoxError> {
     connection.set_nodelay(true)?;
     let mut socket = tungstenite::accept(connection).map_err(|error| error.to_string())?;
@@ -40,22 +66,13 @@ fn talk(connection: TcpStream, mut gate: Gate) -> Result<(), BoxError> {
             Message::Close(_) => return Ok(()),
             _ => continue,
         };
-        let request = match serde_json::from_str(&text) {
-            Ok(request) => Ok(request),
-            // Parse it as a plain order, which gives a clearer error than the untagged enum.
-            Err(_) => serde_json::from_str(&text).map(Request::Order),
+        let response = match parse(&text) {
+            Err(error) => json!({"error": error.to_string()}),
+            Ok(command) => match gate.call(&command)? {
+                Reply { id, refusal: None, .. } => json!({"id": id}),
+                Reply { id, refusal: Some(refusal), .. } => json!({"id": id, "refused": refusal.to_string()}),
+            },
         };
-        let answer = match request {
-            Err(error) => serde_json::json!({"error": error.to_string()}),
-            Ok(request) => {
-                let (id, receipt) = match request {
-                    Request::Order(order) => gate.submit(order)?,
-                    Request::Twap(twap) => gate.spread(twap)?,
-                };
-                receipt.wait()?;
-                serde_json::json!({"id": id})
-            }
-        };
-        socket.send(Message::text(answer.to_string()))?;
+        socket.send(Message::text(response.to_string()))?;
     }
 }
