@@ -97,6 +97,14 @@ pub enum AlertKind {
     DeadLetters,
     /// Retention has removed events before a stage got them.
     Expired,
+    /// A service has stopped, and needs an operator.
+    ServiceFailed,
+    /// A service has computed different results than its leader or an earlier run did.
+    Diverged,
+    /// A service is replaying its log, and answers no calls yet.
+    Recovering,
+    /// A service can't write a snapshot, or has ignored an unusable snapshot.
+    Snapshot,
     /// A value that this version doesn't know. Servers never send it.
     #[default]
     #[serde(other)]

@@ -61,6 +61,14 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
+    /// The service that owns this pipeline as its log or its outputs. Only servers set this key, and they
+    /// store and replicate it with the definition. A server that doesn't run the service therefore knows not
+    /// to write to the pipeline, and a release without services refuses to open the pipeline.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schemars", schemars(skip))]
+    #[cfg_attr(feature = "utoipa", schema(ignore))]
+    pub service: Option<String>,
 }
 
 impl Definition {

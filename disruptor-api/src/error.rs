@@ -84,6 +84,20 @@ pub enum Code {
     Timeout,
     /// The disk is full.
     DiskFull,
+    /// The pipeline isn't a service on this server, or the service has no queries.
+    NotService,
+    /// The pipeline is the log or the outputs of a service, and only the service may change it.
+    OwnedByService,
+    /// The body isn't a valid input or query of the service. Nothing was stored.
+    InvalidInput,
+    /// The service is replaying its log. The call wasn't applied.
+    ServiceRecovering,
+    /// The service has stopped, and needs an operator. The call wasn't applied.
+    ServiceFailed,
+    /// The call may be in the service's log, but the server has no reply for it.
+    OutcomeUnknown,
+    /// An operator has told the service to skip this call, so the call has no effect and no reply.
+    CallSkipped,
     /// In `problems`: the text isn't valid TOML, YAML or JSON.
     Syntax,
     /// In `problems`: there is no such key.

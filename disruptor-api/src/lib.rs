@@ -25,6 +25,7 @@ mod inputs;
 #[doc(hidden)]
 pub mod renamed;
 mod secret;
+mod services;
 mod stages;
 mod status;
 mod topology;
@@ -39,6 +40,7 @@ pub use events::*;
 pub use history::*;
 pub use inputs::*;
 pub use secret::*;
+pub use services::*;
 pub use stages::*;
 pub use status::*;
 pub use topology::*;

@@ -9,6 +9,7 @@ use crate::alerts::{Alert, HealthStatus};
 #[cfg(feature = "utoipa")]
 use crate::definition::Definition;
 use crate::inputs::InputStatus;
+use crate::services::ServiceStatus;
 
 /// The versions of the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,6 +142,12 @@ pub struct PipelineStatus {
     /// Why the pipeline isn't accepting events. Absent while the pipeline accepts events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// The state of the service whose log this pipeline is. `stages` then lists the service's declared stages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<ServiceStatus>,
+    /// The name of the service whose output events this pipeline holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outputs_of: Option<String>,
 }
 
 /// Whether a pipeline accepts events and handles them.

@@ -54,6 +54,7 @@ mod pipeline;
 mod publish;
 mod read;
 mod retry;
+mod service;
 
 pub use builder::Builder;
 pub use client::Client;
@@ -62,13 +63,14 @@ pub use definition::{Definition, Stage};
 pub use disruptor_api as api;
 pub use disruptor_api::{
     AgentState, AgentStatus, Code, DeadLetter, Event, Health, InputStatus, Outcome, PipelineDetails,
-    PipelineState, PipelineStatus, Problem, Published, Refusal, StageStatus, Topology, TopologyStage,
-    Version,
+    PipelineState, PipelineStatus, Problem, Published, Refusal, Reply, ServiceStatus, StageStatus, Topology,
+    TopologyStage, Version,
 };
 pub use error::{ConnectionFault, Error};
 pub use pipeline::Pipeline;
 pub use publish::Message;
 pub use read::{Events, Lines, Read};
+pub use service::{Service, ServiceRequest};
 
 /// Compiles the examples in the guide as doctests.
 #[cfg(doctest)]

@@ -262,7 +262,7 @@ impl Message<'_> {
     }
 }
 
-fn new_key(settings: &Settings) -> Option<String> {
+pub(crate) fn new_key(settings: &Settings) -> Option<String> {
     /// Differs between processes: the standard library seeds it from the OS's random number generator.
     static PROCESS: OnceLock<u64> = OnceLock::new();
     static REQUESTS: AtomicU64 = AtomicU64::new(0);

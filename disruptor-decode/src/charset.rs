@@ -28,6 +28,16 @@ impl fmt::Debug for Charset {
     }
 }
 
+/// Removes a byte order mark from a complete text, and converts UTF-16 to UTF-8. Other bytes are returned
+/// unchanged.
+///
+/// # Errors
+/// Returns an [`Error`] if the text starts like UTF-16 but isn't valid, or has an unsupported encoding.
+pub fn to_utf8(text: Bytes) -> Result<Bytes, Error> {
+    let (text, error) = Charset::default().convert(text, true);
+    error.map_or(Ok(text), Err)
+}
+
 impl Charset {
     /// Converts a chunk to UTF-8 without a byte order mark. If the chunk has an encoding error, this returns
     /// the part before the error.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use crate::charset::Charset;
+use crate::charset::to_utf8;
 use crate::check::{find_elements, is_value};
 use crate::error::{Error, ErrorKind, Location, utf8};
 
@@ -64,8 +64,7 @@ impl Events {
             }
             Err(Error::new(ErrorKind::TooLarge, format!("there are more than {max_events} events")))
         };
-        let (text, error) = Charset::default().convert(body, true);
-        error.map_or(Ok(()), Err)?;
+        let text = to_utf8(body)?;
         let start = Location::default();
         let json = utf8(&text, start)
             .map_err(|error| error.help("save it as UTF-8, or send it as application/octet-stream"))?;

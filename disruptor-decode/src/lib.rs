@@ -31,6 +31,7 @@ mod options;
 mod table;
 mod values;
 
+pub use charset::to_utf8;
 pub use check::is_value;
 pub use compression::{Decompressed, decompress};
 pub use decoder::{Decoder, decode};

@@ -41,6 +41,10 @@ const LABELS = {
   cluster: "cluster has a problem",
   dead_letters: "events failed",
   expired: "has missed events",
+  service_failed: "has failed",
+  diverged: "has diverged",
+  snapshot: "has a problem with a snapshot",
+  recovering: "is recovering",
 };
 
 /**

@@ -23,6 +23,19 @@
  * @property {string | null} [problem]
  * @property {StageStatus[]} stages
  * @property {InputStatus[]} [inputs]
+ * @property {ServiceStatus} [service] The service whose log this pipeline is.
+ * @property {string} [outputs_of] The service whose output events this pipeline holds.
+ *
+ * @typedef {object} ServiceStatus
+ * @property {string} phase
+ * @property {number} processed
+ * @property {number} committed
+ * @property {string} outputs
+ * @property {number} version
+ * @property {number} timers
+ * @property {{from: number, to: number, progress: number}} [recovery]
+ * @property {{sequence: number, bytes: number, time: string, pause: number}} [snapshot]
+ * @property {number[]} skips
  *
  * What a pipeline reads by itself.
  * @typedef {object} InputStatus

@@ -52,6 +52,7 @@ function row(line) {
     const again = make("button", { type: "button" }, "Publish again…");
     again.addEventListener("click", () => fillPublish(head, data));
     const about = line.slice(1, line.indexOf(',"data":'));
+    again.hidden = find("publish", HTMLFormElement).closest("[hidden]") !== null;
     details.append(make("pre", {}, `${about}\n\n${data.slice(0, MAX_CHARS)}${rest}`), again);
   };
   details.addEventListener("toggle", open, { once: true });
@@ -98,8 +99,9 @@ async function findTime(pipeline, time, signal) {
   while (first < next) {
     const middle = Math.floor((first + next) / 2);
     const response = await request(`${address(pipeline)}/events?from=${middle}&limit=1`, { signal });
-    const { head } = takeApart((await response.text()).trimEnd());
-    if (Date.parse(head.time) < time) {
+    // A service's log may end with entries that readers don't get.
+    const line = (await response.text()).trimEnd();
+    if (line && Date.parse(takeApart(line).head.time) < time) {
       first = middle + 1;
     } else {
       next = middle;

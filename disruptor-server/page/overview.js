@@ -100,7 +100,7 @@ async function updateHistory() {
  * @param {number | undefined} rate
  * @param {string | undefined} leader Another server that leads the pipeline.
  */
-function updateRow({ name, source, state, stages }, alerts, rate, leader) {
+function updateRow({ name, source, service, state, stages }, alerts, rate, leader) {
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
   const worst = stages.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
@@ -111,7 +111,7 @@ function updateRow({ name, source, state, stages }, alerts, rate, leader) {
   const alert = alerts.find((alert) => alert.pipeline === name);
   setText(shown.state, alert ? label(alert) : leader ? `standby, led by ${leader}` : state);
   shown.state.className = `state ${alert?.level ?? "well"}`;
-  setText(shown.source, source ? ` ${SOURCES[source]}` : "");
+  setText(shown.source, source ? ` ${SOURCES[source]}` : service ? " (service)" : "");
   setText(shown.rate, count(rate));
   setText(shown.waiting, stages.length > 0 ? count(worst.waiting) : "–");
   setText(shown.stage, worst.name && `for ${worst.name}`);

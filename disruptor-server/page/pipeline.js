@@ -10,6 +10,7 @@ import { count, duration } from "./figures.js";
 import { drawGraph } from "./graph.js";
 import { openLetters, updateLetters } from "./letters.js";
 import { openPublish } from "./publish.js";
+import { updateService } from "./service.js";
 
 /** @import { Alert, Copy, InputStatus, PipelineStatus, Topology } from "./api.js" */
 /** @import { State, View } from "./main.js" */
@@ -23,6 +24,8 @@ const isNarrow = matchMedia("(max-width: 40rem)");
 
 /** What a stage's box says about its alert. @type {Record<string, string>} */
 const MARKS = {
+  service_failed: "failed",
+  diverged: "diverged",
   halted: "halted",
   stuck: "stuck",
   no_progress: "no progress",
@@ -35,6 +38,9 @@ const MARKS = {
 
 /** The label for publishing in a pipeline of the embedding program, which may have a stage `journal`. */
 const PUBLISHED = "(published)";
+
+/** The kinds of the stages that a service declares. */
+const DECLARED = ["plain", "state", "effect"];
 
 let name = "";
 /** The label under which publishing appears among the stages. */
@@ -71,7 +77,9 @@ async function loadTopology(pipeline) {
     const loaded = await readTopology(pipeline);
     if (pipeline === name && !topology) {
       topology = loaded;
-      setStages(loaded.stages.map((stage) => stage.name).filter((stage) => stage !== JOURNAL));
+      // Readers can't follow the declared stages of a service.
+      const readable = loaded.stages.filter(({ name, kind }) => name !== JOURNAL && !DECLARED.includes(kind));
+      setStages(readable.map((stage) => stage.name));
       redraw();
     }
   } catch {
@@ -183,7 +191,8 @@ function update({ pipelines, alerts, rates, cluster }) {
   const [worst] = own;
   const copy = cluster?.pipelines.find((copy) => copy.name === name && copy.role === "standby");
   showCopy(copy);
-  const usual = copy ? "standby" : (pipeline?.state ?? "There is no such pipeline.");
+  const phase = pipeline?.service?.phase ?? pipeline?.state;
+  const usual = copy ? "standby" : (phase ?? "There is no such pipeline.");
   setText(state, worst ? label(worst) : usual);
   state.className = `state ${worst?.level ?? (pipeline ? "well" : "critical")}`;
   if (!pipeline) {
@@ -192,8 +201,12 @@ function update({ pipelines, alerts, rates, cluster }) {
   }
   const isServed = !pipeline.source;
   for (const part of document.querySelectorAll("#pipeline .served")) {
-    part.toggleAttribute("hidden", !isServed);
+    // Only the service writes to its log and its outputs, and its log has no dead letters.
+    const isOwned = Boolean(pipeline.service || pipeline.outputs_of) && part.matches(".publishes");
+    const isUnused = Boolean(pipeline.service) && part.matches(".letters");
+    part.toggleAttribute("hidden", !isServed || isOwned || isUnused);
   }
+  updateService(pipeline);
   entry = isServed ? JOURNAL : PUBLISHED;
   if (isServed && unread !== undefined) {
     openLetters(name);
@@ -217,7 +230,8 @@ function update({ pipelines, alerts, rates, cluster }) {
   if (selected !== entry && !stages.includes(selected)) {
     select(findWorst(pipeline, own) ?? entry);
   }
-  toggle.hidden = !isServed || pipeline.stages.length === 0 || pipeline.state === "unavailable";
+  const canStop = isServed && !pipeline.service;
+  toggle.hidden = !canStop || pipeline.stages.length === 0 || pipeline.state === "unavailable";
   setText(toggle, pipeline.state === "stopped" ? "Start the stages" : "Stop the stages");
   showAgain = () => showFigures(pipeline, own, rates);
   showAgain();

@@ -7,10 +7,12 @@ use std::time::Duration;
 use disruptor_api::Definition;
 use disruptor_engine::{Engine, MessageType};
 use disruptor_runtime::Monitor;
+use disruptor_service::Declaration;
 
 use crate::observe::Embedded;
 use crate::pipeline::{Stage, StageKinds};
-use crate::{ClusterOptions, ClusterSettings, Token};
+use crate::services::Backend;
+use crate::{ClusterOptions, ClusterSettings, Served, Token};
 
 /// The settings of a server: `Server::builder().data("data").start()`.
 #[derive(Clone, Debug)]
@@ -22,6 +24,7 @@ pub struct Builder {
     pub(crate) tokens: Vec<Token>,
     pub(crate) pipelines: Vec<Definition>,
     pub(crate) kinds: StageKinds,
+    pub(crate) services: Vec<(String, Arc<dyn Backend>)>,
     pub(crate) embedded: Embedded,
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) cluster_options: ClusterOptions,
@@ -39,6 +42,7 @@ impl Default for Builder {
             tokens: Vec::new(),
             pipelines: Vec::new(),
             kinds: StageKinds::default(),
+            services: Vec::new(),
             embedded: Embedded::default(),
             cluster: None,
             cluster_options: ClusterOptions::default(),
@@ -108,6 +112,14 @@ impl Builder {
         make: impl Fn() -> S + Send + Sync + 'static,
     ) -> Self {
         self.kinds.add(name, make);
+        self
+    }
+
+    /// Serves a declared service at `POST /api/v1/disruptor/NAME/call` and `…/query`. The server stores the
+    /// service's log as the pipeline `NAME`, and its output events as the pipeline `NAME-outputs`. In a
+    /// cluster, the server replicates the service. See [`Served`] for an example.
+    pub fn service<D: Declaration>(mut self, name: impl Into<String>, service: Served<D>) -> Self {
+        self.services.push((name.into(), Arc::new(service)));
         self
     }
 

@@ -15,6 +15,7 @@
 #![deny(unsafe_code)]
 
 mod app;
+mod arguments;
 mod auth;
 mod builder;
 mod clients;
@@ -35,12 +36,14 @@ pub mod pipeline;
 mod pipelines;
 mod released;
 mod server;
+mod services;
 mod settings;
 mod stages;
 mod tls;
 mod traces;
 mod util;
 
+pub use arguments::Arguments;
 pub use auth::{Role, Token};
 pub use builder::Builder;
 pub use config::{ConfigSetting, config_schema, config_settings};
@@ -50,6 +53,7 @@ pub use http::openapi;
 pub use local::{Local, try_file};
 pub use released::{Alert, AlertKind, AlertLevel};
 pub use server::Server;
+pub use services::Served;
 pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 
 /// Compiles the example on this docs page.

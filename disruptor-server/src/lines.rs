@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use bytes::BytesMut;
 use disruptor_engine::Event;
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 
 /// The framing around an event's JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +109,13 @@ fn write_data(event: &Event<'_>, into: &mut BytesMut) {
     } else {
         write_other_data(event.payload(), into)
     }
+}
+
+/// Returns arbitrary bytes as JSON, in the same format as an event's data.
+pub(crate) fn data_as_json(data: &[u8]) -> Option<Box<RawValue>> {
+    let mut text = BytesMut::new();
+    write_other_data(data, &mut text);
+    serde_json::from_slice(&text).ok()
 }
 
 /// Writes unvalidated data. Single-line JSON is written verbatim, and other text is written as a string.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use disruptor_api::Definition;
+use disruptor_api::{Definition, Problem, build};
 use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_engine::memory::Budget;
 use disruptor_runtime::Monitor;
@@ -20,8 +20,9 @@ use crate::builder::Builder;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::observe::{Observer, Watch};
-use crate::pipeline::StageKinds;
+use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::pipelines::{Created, Pipelines, Refusal};
+use crate::services::{Services, outputs_name};
 use crate::settings::ADDRESS;
 use crate::traces::Traces;
 use crate::util::log;
@@ -30,6 +31,10 @@ use crate::{Error, http, memory, tls};
 /// The cap on the default number of request threads. The default is half the CPUs, because journals and
 /// stages also have threads, and responses are delayed if all threads compete for the CPUs.
 const MAX_DEFAULT_THREADS: usize = 8;
+
+/// How long the server waits for its services to recover before it serves requests. A short recovery therefore
+/// raises no alert, and a long one can be monitored.
+const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
 /// A running server. Dropping it stops the server immediately. All acknowledged events are already on disk.
 ///
@@ -64,7 +69,9 @@ impl Builder {
     /// # Errors
     /// Returns [`Error::Config`] with every error, its location and a hint.
     pub fn check(&self) -> Result<(), Error> {
-        read_config(self).map(drop)
+        let mut builder = self.clone();
+        builder.kinds.services = Services::new(&self.services)?;
+        read_config(&builder).map(drop)
     }
 
     /// Starts the server on threads of its own, and blocks until its pipelines are open. It may be called
@@ -104,7 +111,9 @@ impl Server {
         // Another server may have been started with a clone of these settings.
         builder.kinds = builder.kinds.apart();
         builder.kinds.set_memory(Budget::new(usize::MAX));
+        builder.kinds.services = Services::new(&builder.services)?;
         let (config, kinds) = read_config(&builder)?;
+        check_service_directories(&builder)?;
         memory::set_limit(kinds.memory(), config.options.memory);
         let address = builder.address.clone().or_else(|| config.server.bind.clone());
         let address = address.unwrap_or_else(|| ADDRESS.to_owned());
@@ -147,6 +156,7 @@ impl Server {
             builder.logs,
         ));
         create_pipelines(&app, config)?;
+        builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
         let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
         runtime.spawn(memory::return_unused(app.memory.clone()));
         let router = http::routes(Arc::clone(&app));
@@ -280,6 +290,8 @@ impl Running {
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
         let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
+        // A snapshot spares the next start a replay. The cluster has already detached the replicated services.
+        app.pipelines.kinds().services.all().for_each(|service| service.backend.stop());
         stages.extend(app.pipelines.close(left()));
         drop(traces);
         runtime.shutdown_background();
@@ -305,7 +317,33 @@ fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     config.server.tokens.extend(builder.tokens.iter().cloned());
     config.pipelines.extend(builder.pipelines.iter().cloned());
+    let is_cluster = config.server.cluster.is_some();
+    kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))
+}
+
+/// Refuses to start if a service's pipeline would use a directory that holds other data. The service would
+/// otherwise replay unrelated events as calls, or start with an empty state next to its real log.
+fn check_service_directories(builder: &Builder) -> Result<(), Error> {
+    for service in builder.kinds.services.all().map(|host| &host.name) {
+        for directory in [service, &outputs_name(service)].map(|name| builder.data.join(name)) {
+            let problem = if read_definition(&directory).is_ok_and(|it| it.service.as_ref() != Some(service))
+            {
+                let text = format!("{} holds a pipeline that isn't part of the service", directory.display());
+                Problem::new(text).help("choose another data directory, or delete that pipeline")
+            } else if !Pipeline::exists(&directory) && directory.join("log").is_dir() {
+                let text = format!("{} holds a service that ran without a server", directory.display());
+                let (path, outputs) = (directory.display(), builder.data.join(outputs_name(service)));
+                let outputs = outputs.display();
+                Problem::new(text)
+                    .help(format!("move {path}/log to {path}/stream, and {path}/outputs to {outputs}/stream"))
+            } else {
+                continue;
+            };
+            return Err(vec![problem].into());
+        }
+    }
+    Ok(())
 }
 
 /// Creates the configured pipelines that don't exist yet.
@@ -319,7 +357,8 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             continue;
         }
         // A definition that consists only of a name matches any existing definition.
-        let is_bare = definition == Definition::new(&name);
+        let is_bare = definition
+            == build!(Definition { service: definition.service.clone(), ..Definition::new(&name) });
         if is_bare && app.pipelines.get(&name).is_some() {
             continue;
         }

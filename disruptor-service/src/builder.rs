@@ -125,6 +125,13 @@ impl<D: Declaration> Builder<D> {
     }
 }
 
+/// Equivalent to [`Builder::detached`].
+impl<D: Declaration> From<Builder<D>> for Service<D> {
+    fn from(builder: Builder<D>) -> Self {
+        builder.detached()
+    }
+}
+
 impl<D: Declaration> fmt::Debug for Builder<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")

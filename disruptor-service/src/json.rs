@@ -1,6 +1,8 @@
-//! JSON as the stored format of inputs and replies.
+//! JSON as the stored format of inputs, replies and states.
 
-use disruptor_journal::{BoxError, Encoder};
+use std::io::Write;
+
+use disruptor_journal::BoxError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -32,8 +34,26 @@ macro_rules! stored_as_json {
     )+};
 }
 
+/// Implements [`State`](crate::State) with JSON, for types that implement serde's `Serialize` and `Deserialize`.
+/// Use ordered collections such as `BTreeMap`, because equal states must produce equal bytes. For a state with
+/// timers, implement the trait yourself.
+#[macro_export]
+macro_rules! state_as_json {
+    ($($type:ty),+ $(,)?) => {$(
+        impl $crate::State for $type {
+            fn save(&self, into: &mut ::std::vec::Vec<u8>) -> ::std::result::Result<(), $crate::BoxError> {
+                $crate::__private::to_json(self, into)
+            }
+
+            fn load(&mut self, bytes: &[u8]) -> ::std::result::Result<(), $crate::BoxError> {
+                $crate::__private::from_json(self, bytes)
+            }
+        }
+    )+};
+}
+
 /// Encodes a value as JSON.
-pub fn to_json(value: &impl Serialize, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+pub fn to_json(value: &impl Serialize, into: impl Write) -> Result<(), BoxError> {
     Ok(serde_json::to_writer(into, value)?)
 }
 

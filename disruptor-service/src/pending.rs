@@ -92,6 +92,11 @@ impl<T> Pending<T> {
         lock(&self.cell).outcome.is_some()
     }
 
+    /// Removes the call's deadline, so that you can apply your executor's own timeout, which may be cheaper.
+    pub fn without_deadline(self) -> Self {
+        Self { deadline: None, delay: None, ..self }
+    }
+
     /// Blocks until the answer arrives or the call's deadline passes.
     ///
     /// # Errors

@@ -3,7 +3,9 @@
 
 use std::time::Instant;
 
-use disruptor_client::api::{Alert, AlertKind, AlertLevel, Overview, PipelineState, PipelineStatus};
+use disruptor_client::api::{
+    Alert, AlertKind, AlertLevel, Overview, PipelineState, PipelineStatus, ServiceStatus,
+};
 use serde_json::{Value, json};
 
 use crate::output::plain;
@@ -28,6 +30,8 @@ pub(crate) struct Metrics {
 pub(crate) struct Pipeline {
     pub(crate) line: Line,
     pub(crate) stages: Vec<Line>,
+    /// The state of the service, if the pipeline is a service's log.
+    pub(crate) service: Option<ServiceStatus>,
 }
 
 /// The metrics of a pipeline or a stage.
@@ -125,14 +129,17 @@ impl Pipeline {
         }
         let line = Line {
             name: status.name.clone(),
-            state: json!(status.state).as_str().unwrap_or_default().to_owned(),
+            state: match &status.service {
+                Some(service) => service.phase.to_string(),
+                None => json!(status.state).as_str().unwrap_or_default().to_owned(),
+            },
             rate: rate(status.events, last.map(|last| last.events)),
             backlog: stages.iter().map(|stage| stage.backlog).max().unwrap_or(0),
             latency: stages.iter().filter_map(|stage| stage.latency).reduce(f64::max),
             failed: stages.iter().map(|stage| stage.failed).sum(),
             problem: None,
         };
-        Self { line, stages }
+        Self { line, stages, service: status.service.clone() }
     }
 }
 
@@ -143,10 +150,10 @@ impl Metrics {
         let name = alert.pipeline.as_deref().unwrap_or(SERVER);
         let index = self.pipelines.iter().position(|it| it.line.name == name).unwrap_or_else(|| {
             let line = Line { name: name.to_owned(), state: "-".to_owned(), ..Line::default() };
-            self.pipelines.push(Pipeline { line, stages: Vec::new() });
+            self.pipelines.push(Pipeline { line, ..Pipeline::default() });
             self.pipelines.len() - 1
         });
-        let Pipeline { line, stages } = &mut self.pipelines[index];
+        let Pipeline { line, stages, .. } = &mut self.pipelines[index];
         stages.iter_mut().find(|stage| alert.stage.as_ref() == Some(&stage.name)).unwrap_or(line)
     }
 
@@ -158,7 +165,7 @@ impl Metrics {
     /// Returns a row for each stage, and one for each pipeline.
     pub(crate) fn to_json(&self) -> Value {
         let mut rows = vec![];
-        for Pipeline { line, stages } in &self.pipelines {
+        for Pipeline { line, stages, .. } in &self.pipelines {
             for (stage, shown) in
                 std::iter::once((None, line)).chain(stages.iter().map(|it| (Some(&it.name), it)))
             {

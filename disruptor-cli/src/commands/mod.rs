@@ -20,6 +20,7 @@ mod pipeline;
 mod ring;
 mod run;
 mod serve;
+mod service;
 mod shell;
 mod test;
 mod top;
@@ -79,6 +80,9 @@ pub(crate) enum Command {
     /// Create, change, watch and delete pipelines
     #[command(subcommand)]
     Pipeline(pipeline::Pipeline),
+    /// Call, query and operate the services of a program that embeds the server
+    #[command(subcommand)]
+    Service(service::Service),
     Journal(journal::Journal),
     Doctor(doctor::Doctor),
     Monitor(monitor::Monitor),
@@ -116,6 +120,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::History(command) => command.run(&shared),
         Command::Pipeline(command) => command.run(&shared),
         Command::Event(command) => command.run(&shared),
+        Command::Service(command) => command.run(&shared),
         Command::Agent(command) => command.run(&shared),
         Command::Cluster(command) => command.run(&shared),
         Command::Monitor(command) => command.run(&shared),

@@ -49,11 +49,12 @@ pub(super) fn check<B>(
 
 /// Returns the role that a request needs, if any.
 fn needed_role(method: &Method, path: &str) -> Option<Role> {
+    let posts_to = |end: &str| *method == Method::POST && path.ends_with(end);
     if path == "/health" || page::has(path) || *method == Method::OPTIONS {
         None
-    } else if *method == Method::GET || *method == Method::HEAD {
+    } else if *method == Method::GET || *method == Method::HEAD || posts_to("/query") {
         Some(Role::Read)
-    } else if *method == Method::POST && (path.ends_with("/events") || path.ends_with("/events/batch")) {
+    } else if ["/events", "/events/batch", "/call"].into_iter().any(posts_to) {
         Some(Role::Write)
     } else {
         Some(Role::Admin)
@@ -158,6 +159,10 @@ mod tests {
             ("GET", "/api/v1/disruptor/a/events", Some(Role::Read)),
             ("POST", "/api/v1/disruptor/a/events", Some(Role::Write)),
             ("POST", "/api/v1/events/batch", Some(Role::Write)),
+            ("POST", "/api/v1/disruptor/a/query", Some(Role::Read)),
+            ("POST", "/api/v1/disruptor/a/call", Some(Role::Write)),
+            ("POST", "/api/v1/disruptor/a/service/skip", Some(Role::Admin)),
+            ("PUT", "/api/v1/disruptor/query", Some(Role::Admin)),
             ("POST", "/api/v1/disruptor/a/stop", Some(Role::Admin)),
             ("DELETE", "/api/v1/disruptor/a", Some(Role::Admin)),
             // This pipeline is named `events`.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
 use super::problem::{Failure, OtherResponses, json};
+use super::service::{check_deletion, check_switch};
 use super::{Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Hosted, Refusal};
@@ -23,7 +24,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn details(hosted: &Hosted) -> Result<PipelineDetails, Failure> {
     let stream = hosted.pipeline.stream();
     Ok(build!(PipelineDetails {
-        definition: serde_json::json!(hosted.pipeline.spec()),
+        // Users don't write the key `service`, so it would appear as a difference from their files.
+        definition: serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() })),
         status: hosted.pipeline.report(),
         first: stream.first_sequence()?,
         next: stream.committed(),
@@ -166,6 +168,7 @@ pub(super) async fn delete(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, Failure> {
+    check_deletion(&app, &pipeline)?;
     let (all, name) = (Arc::clone(&app), pipeline.clone());
     if blocking(move || all.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
@@ -189,6 +192,7 @@ pub(super) async fn start(
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
+    check_switch(&hosted)?;
     let status = blocking(move || {
         hosted
             .pipeline
@@ -219,6 +223,7 @@ pub(super) async fn stop(
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
+    check_switch(&hosted)?;
     let stopped = blocking(move || {
         let busy = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
             Failure::later(format!(

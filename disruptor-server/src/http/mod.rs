@@ -19,6 +19,7 @@ mod problem;
 mod publish;
 mod quick;
 mod read;
+mod service;
 mod socket;
 mod watch;
 
@@ -108,6 +109,7 @@ macro_rules! routes {
             tags(
                 (name = "events", description = "Publish and read"),
                 (name = "pipelines", description = "Create, watch and delete"),
+                (name = "services", description = "Call, query and operate the services of a program"),
                 (name = "agents", description = "The agents of a program that embeds the server"),
                 (name = "cluster", description = "The other servers, and who leads which pipeline"),
                 (name = "server", description = "Health and metrics"),
@@ -138,6 +140,14 @@ routes! {
     get "/api/v1/disruptor/{pipeline}/events" => read::read,
     post "/api/v1/disruptor/{pipeline}/events/batch" => publish::publish_batch,
     post "/api/v1/events/batch" => publish::publish_to_several,
+    post "/api/v1/disruptor/{pipeline}/call" => service::call,
+    post "/api/v1/disruptor/{pipeline}/query" => service::query,
+    get "/api/v1/disruptor/{pipeline}/service" => service::service_status,
+    post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input,
+    post "/api/v1/disruptor/{pipeline}/service/accept-divergence" => service::accept_divergence,
+    post "/api/v1/disruptor/{pipeline}/service/restart" => service::restart_service,
+    post "/api/v1/disruptor/{pipeline}/service/snapshot" => service::take_snapshot,
+    post "/api/v1/disruptor/{pipeline}/service/upgrade" => service::upgrade_service,
     post "/api/v1/disruptor" => manage::create,
     get "/api/v1/disruptor" => manage::list,
     get "/api/v1/disruptor/{pipeline}" => manage::get,

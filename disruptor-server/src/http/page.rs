@@ -9,7 +9,7 @@ use axum::routing::get;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The dashboard's files, each as path, content type and content.
-const FILES: [(&str, &str, &str); 16] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("/", "text/html; charset=utf-8", include_str!("../../page/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("../../page/style.css")),
     ("/page/alerts.js", SCRIPT, include_str!("../../page/alerts.js")),
@@ -26,6 +26,7 @@ const FILES: [(&str, &str, &str); 16] = [
     ("/page/overview.js", SCRIPT, include_str!("../../page/overview.js")),
     ("/page/pipeline.js", SCRIPT, include_str!("../../page/pipeline.js")),
     ("/page/publish.js", SCRIPT, include_str!("../../page/publish.js")),
+    ("/page/service.js", SCRIPT, include_str!("../../page/service.js")),
 ];
 
 /// The content security policy. The page may run only its own script, connect only to this server, and never

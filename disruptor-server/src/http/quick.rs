@@ -1,4 +1,4 @@
-//! The fast path for small publish requests. Serving these requests with hyper would spend half of the CPU
+//! The fast path for small publish requests, calls and queries. Serving these requests with hyper would spend half of the CPU
 //! time in hyper. A connection switches to hyper permanently at the first request of any other kind.
 //! `tests/api/paths.rs` compares the two paths.
 
@@ -20,11 +20,11 @@ use http_body_util::BodyExt;
 use httparse::Status;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::Shared;
 use super::answer::answer;
 use super::forward::Caller;
 use super::headers::accepts;
 use super::publish::{self, PublishQuery};
+use super::{Shared, service};
 use crate::clients::Client;
 
 /// The maximum size of a request on the fast path, including its head.
@@ -85,9 +85,8 @@ where
             }
         };
         last_request = Instant::now();
-        let response = answer(app, client, request, last_request, |request, caller| {
-            publish_request(app, caller, request)
-        });
+        let response =
+            answer(app, client, request, last_request, |request, caller| route(app, caller, request));
         let response = response.await;
         let ends = app.is_stopping();
         written.clear();
@@ -100,8 +99,12 @@ where
     }
 }
 
-async fn publish_request(app: &Shared, caller: Caller, request: Request<Bytes>) -> Response {
+async fn route(app: &Shared, caller: Caller, request: Request<Bytes>) -> Response {
     let (parts, body) = request.into_parts();
+    if let Some(found) = service::find_route(parts.uri.path()) {
+        let replied = service::respond(app, found, Default::default(), caller, &parts.headers, body.into());
+        return replied.await.unwrap_or_else(IntoResponse::into_response);
+    }
     let pipeline = publish::find_pipeline(parts.uri.path()).unwrap_or_default();
     let published =
         publish::publish_to(app, pipeline, caller, PublishQuery::default(), &parts.headers, body.into());
@@ -125,7 +128,8 @@ fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> 
         _ => return Err(Unusual),
     };
     let path = head.path.unwrap_or_default();
-    if head.method != Some("POST") || head.version != Some(1) || publish::find_pipeline(path).is_none() {
+    let is_known = publish::find_pipeline(path).is_some() || service::find_route(path).is_some();
+    if head.method != Some("POST") || head.version != Some(1) || !is_known {
         return Err(Unusual);
     }
     let (headers, length) = read_headers(head.headers).ok_or(Unusual)?;

@@ -12,9 +12,9 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSe
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-use super::Observer;
 use super::disk::DiskUse;
 use super::source::{Sample, StageSample};
+use super::{Observer, services};
 use crate::util::lock;
 
 /// The HTTP server's counters since startup.
@@ -121,6 +121,7 @@ impl Collector for Scrape {
         }
         self.encode_pipelines(&mut encoder)?;
         self.encode_stages(&mut encoder)?;
+        self.encode_services(&mut encoder)?;
         for (name, help, read) in REPLICAS.into_iter().filter(|_| !self.replicas.is_empty()) {
             let values = self.replicas.iter().map(|it| (labels(&it.0, []), read(&it.1, &it.2)));
             family(&mut encoder, name, help, values)?;
@@ -209,6 +210,22 @@ impl Scrape {
             )?;
         }
         Ok(())
+    }
+
+    fn encode_services(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let all =
+            || self.samples.iter().filter_map(|it| Some((&it.status.name, it.status.service.as_ref()?)));
+        if all().next().is_none() {
+            return Ok(());
+        }
+        for (name, help, read) in services::METRICS {
+            family(out, name, help, all().filter_map(|(name, it)| Some((labels(name, []), read(it)?))))?;
+        }
+        let phases = all().flat_map(|(name, it)| {
+            services::PHASES
+                .map(|phase| (labels(name, [("phase", &phase.to_string())]), u64::from(it.phase == phase)))
+        });
+        family(out, "service_phase", "1 for the service's current phase, and 0 for the other phases", phases)
     }
 
     fn encode_stages(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {

@@ -7,6 +7,7 @@
 //! | `outages` | which served pipelines take no events |
 //! | `alerts` | what is wrong; the engine's `health` decides about stages |
 //! | `history`, `disk`, `metrics` | the last day, disk use, and the text for Prometheus |
+//! | `services` | the metrics of services |
 //! | `watch` | the thread that keeps all of this current while nobody asks |
 
 mod alerts;
@@ -15,6 +16,7 @@ mod embedded;
 mod history;
 mod metrics;
 mod outages;
+mod services;
 mod source;
 mod watch;
 

@@ -32,6 +32,8 @@ pub(crate) enum Cause {
     Unopened,
     Journal,
     Replication,
+    /// The pipeline is the log of a service that is recovering or has failed.
+    Service,
 }
 
 /// The pipelines that take no events, by name.
@@ -85,6 +87,10 @@ impl Detector {
             if let Some(reason) = hosted.pipeline.stream().unavailable() {
                 let name = hosted.pipeline.spec().name.clone();
                 outages.0.insert(name, Outage { cause: Cause::Journal, reason });
+            } else if let Some(service) = hosted.pipeline.service()
+                && let Some(reason) = service.outage()
+            {
+                outages.0.entry(service.name.clone()).or_insert(Outage { cause: Cause::Service, reason });
             }
         }
         outages

@@ -56,7 +56,9 @@ impl Sample {
 impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let (status, definition) = (self.pipeline.report(), self.pipeline.spec());
-        let stages = status.stages.iter().zip(self.pipeline.supervised()).map(|(stage, supervised)| {
+        // A service's declared stages come last, and have no supervisor.
+        let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
+        let stages = status.stages.iter().zip(supervised).map(|(stage, supervised)| {
             let target = match definition.stages.get(&stage.name) {
                 Some(StageDefinition::Http(stage)) => Some(without_secrets(&stage.url)),
                 _ => None,
@@ -68,14 +70,19 @@ impl Source for Hosted {
                 latency: stage.latency.map(Duration::from_secs_f64),
                 // A stage whose thread has exited is still expected to work, unless all stages were stopped.
                 is_paused: false,
-                ..Reading::from(&supervised)
+                ..supervised.as_ref().map(Reading::from).unwrap_or_default()
             };
-            StageSample { reading, supervised: Some(supervised), target }
+            StageSample { reading, supervised, target }
         });
         // A stage retries several times during a short outage of its target, and these retries shouldn't
         // raise an alert.
         let limits = AlertLimits::default().restarts(usize::MAX);
-        Sample { stages: stages.collect(), limits, has_counts: true, ..Sample::new(status) }
+        Sample {
+            stages: stages.collect(),
+            limits,
+            has_counts: status.service.is_none(),
+            ..Sample::new(status)
+        }
     }
 
     fn directory(&self) -> Option<PathBuf> {

@@ -7,6 +7,7 @@ use disruptor_engine::memory::Budget;
 
 use crate::inlet::Inlet;
 use crate::inputs::Sources;
+use crate::services::Services;
 use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
 
 /// The custom stages and resources that pipeline definitions can use, in addition to the built-in stages.
@@ -16,6 +17,7 @@ pub struct StageKinds {
     pub(super) stages: Environment,
     /// What inputs may use.
     pub(super) sources: Sources,
+    pub(crate) services: Services,
 }
 
 impl StageKinds {
@@ -60,7 +62,7 @@ impl StageKinds {
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
-        kinds.stages.neighbours = Arc::default();
+        (kinds.stages.neighbours, kinds.services) = (Arc::default(), Services::default());
         kinds
     }
 

@@ -23,7 +23,7 @@ mod worker;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use disruptor_api::{self as api, build};
@@ -49,6 +49,7 @@ pub use crate::released::{
     InputStatus, NatsStage, PipelineState, PipelineStatus, RouteStage, StageDefinition, StageStatus,
     StdinInput, TcpInput,
 };
+use crate::services::{self, Link, ServiceHost};
 pub use crate::stages::view::Reader;
 use crate::stages::view::{Passage, PureStage, View};
 use crate::stages::{self, Membership};
@@ -84,6 +85,8 @@ pub struct Pipeline {
     /// Held while the stages are started or stopped and their note is updated, so that the note matches the
     /// stages' state.
     switch: Mutex<()>,
+    /// Present if one of this program's services owns the pipeline.
+    link: Option<Link>,
     /// Lets other pipelines publish to this one.
     _membership: Membership,
 }
@@ -99,6 +102,7 @@ struct Plan {
 impl Plan {
     fn new(definition: &api::Definition, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
         let mut problems = definition::problems(definition);
+        problems.extend(kinds.services.problems(definition, &stages::targets(definition)));
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
             problems.extend(
@@ -178,7 +182,9 @@ impl Pipeline {
         }
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
+        let host = definition.service.as_ref().and_then(|service| kinds.services.get(service));
         Ok(Self {
+            link: host.map(|host| host.link(&definition, stream.clone())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
             definition,
@@ -198,7 +204,12 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        let options = stream_options(definition, &Plan::new(definition, kinds)?.flow);
+        let mut options = stream_options(definition, &Plan::new(definition, kinds)?.flow);
+        if let Some(host) =
+            kinds.services.owner_of(&definition.name).filter(|_| !services::is_log(definition))
+        {
+            options = host.outputs_options(options);
+        }
         crate::memory::attach(options, kinds.memory().account(&definition.name))
             .map_err(|problem| vec![problem])
     }
@@ -241,6 +252,11 @@ impl Pipeline {
         &self.definition
     }
 
+    /// Returns the service whose log this pipeline is, if this program runs that service.
+    pub(crate) fn service(&self) -> Option<&Arc<ServiceHost>> {
+        self.link.as_ref()?.service()
+    }
+
     /// Returns the names of all stages, with the journal.
     #[must_use]
     pub fn stage_names(&self) -> Vec<String> {
@@ -253,12 +269,13 @@ impl Pipeline {
     /// # Errors
     /// Returns [`Error::Unknown`] if there is no such stage.
     pub fn reader(&self, after: Option<&str>, start: Start) -> Result<Reader, Error> {
-        match after {
-            None | Some(JOURNAL) => Ok(Reader::new(self.stream.consumer(start), View::default())),
+        let reader = match after {
+            None | Some(JOURNAL) => Reader::new(self.stream.consumer(start), View::default()),
             Some(stage) => {
-                Ok(Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view(stage, true)))
+                Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view(stage, true))
             }
-        }
+        };
+        Ok(reader.without_service_entries(services::is_log(&self.definition)))
     }
 
     /// Waits until a stage has handled an event, and returns the outcome. Apply your own timeout: a stage may
@@ -308,14 +325,17 @@ impl Pipeline {
             }
             None => api::PipelineState::Running,
         };
-        build!(api::PipelineStatus {
+        let mut status = build!(api::PipelineStatus {
             name: self.definition.name.clone(),
             state,
             events: self.stream.committed().unsigned_abs(),
             stages: self.stages.status(&self.stream),
             inputs: self.inputs.status(),
             problem: unavailable,
-        })
+            outputs_of: self.definition.service.clone().filter(|_| !services::is_log(&self.definition)),
+        });
+        self.service().inspect(|service| service.complete(&mut status));
+        status
     }
 
     /// Returns the supervisor's status of each stage, in the order of the [report](Self::report).
@@ -326,7 +346,10 @@ impl Pipeline {
     /// Returns the stages and their order.
     #[must_use]
     pub fn topology(&self) -> Topology {
-        topology::topology(&self.definition, &self.plan.flow)
+        match self.service() {
+            Some(service) => service.topology(),
+            None => topology::topology(&self.definition, &self.plan.flow),
+        }
     }
 
     /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
@@ -344,6 +367,7 @@ impl Pipeline {
     /// Starts the inputs. Also starts the stages, unless an operator has stopped them.
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
+        self.link.iter().for_each(Link::lead);
         self.inputs.start(&self.stream);
         if !self.is_stop_saved() {
             self.stages.start(&self.stream);
@@ -376,8 +400,10 @@ impl Pipeline {
         self.stream.note(STAGES_NOTE).map_or(true, |note| note.as_deref() == Some(STOPPED))
     }
 
-    /// Stops the inputs permanently, before the stream is closed or another server takes it over.
+    /// Stops the inputs permanently, before the stream is closed or another server takes it over. A service
+    /// that owns the pipeline also stops.
     pub(crate) fn stop_inputs(&self) {
+        self.link.iter().for_each(Link::release);
         self.inputs.stop();
     }
 

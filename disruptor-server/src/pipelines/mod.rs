@@ -190,8 +190,15 @@ impl Pipelines {
         lock(&self.changes)
     }
 
+    /// Records in a user's definition which service owns the pipeline, if any.
+    fn adopt(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
+        let stored = self.get(&definition.name).and_then(|known| known.pipeline.spec().service.clone());
+        self.kinds().services.adopt(definition, stored).map_err(|problem| vec![problem])
+    }
+
     /// Creates a pipeline, unless there is one with this name.
     pub(crate) fn create(&self, definition: Definition) -> Result<Created, Refusal> {
+        let definition = self.adopt(definition)?;
         if definition.is_replicated() {
             return self.cluster().ok_or_else(|| vec![needs_cluster()])?.create(&definition);
         }
@@ -228,6 +235,7 @@ impl Pipelines {
 
     /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
     pub(crate) fn change(&self, definition: Definition, limit: Duration) -> Result<Arc<Hosted>, Refusal> {
+        let definition = self.adopt(definition)?;
         if definition.is_replicated() {
             return self.cluster().ok_or_else(|| vec![needs_cluster()])?.change(&definition, limit);
         }

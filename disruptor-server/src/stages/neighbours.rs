@@ -30,7 +30,8 @@ pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 struct Neighbour {
     number: u64,
-    inlet: Inlet,
+    /// The error explains why stages can't publish to the pipeline.
+    inlet: Result<Inlet, String>,
     /// The pipelines to which this pipeline's stages publish.
     targets: BTreeSet<String>,
 }
@@ -67,6 +68,8 @@ impl Neighbours {
         check(definition, |name| open.get(name).map(|neighbour| &neighbour.targets))?;
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
+        let inlet =
+            crate::services::write_protection(definition).map_or(Ok(inlet), |problem| Err(problem.text));
         let neighbour = Neighbour { number, inlet, targets: targets(definition).into_keys().collect() };
         open.insert(definition.name.clone(), neighbour);
         Ok(Membership { neighbours: Arc::clone(self), name: definition.name.clone(), number })
@@ -82,7 +85,7 @@ impl Neighbours {
     pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
         let open = self.open();
         if let Some(neighbour) = open.get(name) {
-            return Ok(neighbour.inlet.clone());
+            return neighbour.inlet.clone();
         }
         let hint = match closest(name, open.keys().map(String::as_str)) {
             Some(closest) => format!("create it, or name `{closest}` instead"),

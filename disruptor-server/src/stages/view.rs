@@ -110,11 +110,17 @@ impl View {
 pub struct Reader {
     consumer: Consumer,
     view: View,
+    hides_service_entries: bool,
 }
 
 impl Reader {
     pub(crate) fn new(consumer: Consumer, view: View) -> Self {
-        Self { consumer, view }
+        Self { consumer, view, hides_service_entries: false }
+    }
+
+    /// Chooses whether to omit the entries that a service writes to its own log, such as timer ticks.
+    pub(crate) fn without_service_entries(self, hides_service_entries: bool) -> Self {
+        Self { hides_service_entries, ..self }
     }
 
     /// Whether [`try_next`](Self::try_next) applies filters or maps, which may take a while.
@@ -153,11 +159,14 @@ impl Reader {
     /// # Errors
     /// As [`Consumer::next`].
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        if self.view.is_empty() {
+        if self.view.is_empty() && !self.hides_service_entries {
             return self.consumer.try_next();
         }
         loop {
             let Some(event) = self.consumer.try_next()? else { return Ok(None) };
+            if self.hides_service_entries && disruptor_service::is_internal(&event) {
+                continue;
+            }
             if self.view.pass(&event) == Passage::Passed {
                 break;
             }

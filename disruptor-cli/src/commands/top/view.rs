@@ -1,5 +1,6 @@
 //! The screen of `disruptor top`.
 
+use disruptor_client::ServiceStatus;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
@@ -131,10 +132,15 @@ impl View {
 
     fn table(&self) -> Table<'static> {
         let right = |text: String| Cell::new(Text::from(text).alignment(Alignment::Right));
+        let mut pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
         let rows = self.lines().map(|(_, line, is_stage)| {
             let mark = if line.problem.is_some() { "!" } else { " " };
-            let name =
-                if is_stage { format!("{mark}   {}", line.name) } else { format!("{mark} {}", line.name) };
+            let name = if is_stage {
+                format!("{mark}   {}", line.name)
+            } else {
+                let service = pipelines.next().and_then(|pipeline| pipeline.service.as_ref());
+                format!("{mark} {}{}", line.name, service.map(describe).unwrap_or_default())
+            };
             let row = Row::new([
                 Cell::new(name),
                 Cell::new(line.state.clone()),
@@ -190,6 +196,15 @@ impl View {
     }
 }
 
+/// Returns the text that follows a service's name: the progress of its recovery, or its newest snapshot.
+fn describe(service: &ServiceStatus) -> String {
+    match (service.recovery, &service.snapshot) {
+        (Some(recovery), _) => format!(" ({:.0} % replayed)", (recovery.progress * 100.0).floor()),
+        (None, Some(snapshot)) => format!(" (snapshot at {})", snapshot.sequence),
+        (None, None) => " (no snapshot)".to_owned(),
+    }
+}
+
 fn color(problem: &ShownAlert) -> Color {
     if problem.is_critical { Color::Red } else { Color::Yellow }
 }
@@ -239,6 +254,21 @@ mod tests {
         );
         assert_eq!(lines[20], "! orders/notify: notify is slow\\u{1b}[2J. Scale it.");
         assert!(lines[23].contains("q quit"), "{screen}");
+    }
+
+    #[test]
+    fn a_service_shows_its_recovery_and_then_its_snapshot() {
+        let shown = |status: serde_json::Value| {
+            let (mut view, mut metrics) = (View::new("http://127.0.0.1:8080"), metrics());
+            let archive = metrics.pipelines.iter_mut().find(|it| it.line.name == "archive").expect("listed");
+            archive.service = Some(serde_json::from_value(status).expect("a status"));
+            view.update(Ok(metrics));
+            screen(&mut view, 80, 24)
+        };
+        let recovering = shown(serde_json::json!({"recovery": {"progress": 0.419}}));
+        assert!(recovering.contains("archive (41 % replayed)"), "{recovering}");
+        let live = shown(serde_json::json!({"snapshot": {"sequence": 900}}));
+        assert!(live.contains("archive (snapshot at 900)"), "{live}");
     }
 
     #[test]

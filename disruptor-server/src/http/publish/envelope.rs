@@ -44,29 +44,35 @@ fn invalid(detail: impl Into<String>) -> Failure {
     Failure::bad_request(detail).code(Code::InvalidParameter)
 }
 
+/// Returns the value of the header `Idempotency-Key`, if the request has a valid one.
+pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, Failure> {
+    let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
+    let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
+    if keys.any(|other| other != key) {
+        return Err(invalid("the request has several Idempotency-Keys").help("send one"));
+    }
+    // The draft standard puts the key in quotes, but most clients omit them.
+    let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
+    let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
+    if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
+        return Err(invalid(detail));
+    }
+    if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
+        let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
+        return Err(invalid(detail).help("add a prefix of your own"));
+    }
+    Ok(Some(key))
+}
+
 impl RequestKey {
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, Failure> {
         let part = headers.get(IDEMPOTENCY_PART);
-        let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
-        let key = match (keys.next(), part) {
+        let key = match (idempotency_key(headers)?, part) {
             (None, None) => return Ok(None),
             (None, Some(_)) => return Err(invalid("Idempotency-Part needs an Idempotency-Key")),
-            (Some(key), _) => key.to_str().unwrap_or_default(),
+            (Some(key), _) => key,
         };
-        if keys.any(|other| other != key) {
-            return Err(invalid("the request has several Idempotency-Keys").help("send one"));
-        }
-        // The draft standard puts the key in quotes, but most clients omit them.
-        let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-        let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
-        if !(1..=MAX_FIELD_CHARS).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
-            return Err(invalid(detail));
-        }
-        if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
-            let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
-            return Err(invalid(detail).help("add a prefix of your own"));
-        }
         let Some(part) = part else {
             return Ok(Some(Self { key: key.to_owned(), part: None, end: Next::End }));
         };

@@ -24,13 +24,15 @@ use super::body::read_all;
 use super::forward::Caller;
 use super::headers::{DRY_RUN, accepts};
 use super::problem::{Failure, OtherResponses, json};
-use super::{Path, Query, Shared, find};
+use super::service::find_writable;
+use super::{Path, Query, Shared};
 use crate::pipeline::Turn;
 use crate::pipelines::{Claim, Hosted};
 use decode::{Layout, decode};
 use envelope::{Envelope, Sent};
 
 pub(super) use batch::{__path_publish_batch, publish_batch};
+pub(super) use envelope::idempotency_key;
 pub(super) use several::{__path_publish_to_several, publish_to_several};
 
 /// The maximum time for which a request waits for a stage.
@@ -264,7 +266,7 @@ pub(super) async fn publish_to(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let hosted = find(app, pipeline)?;
+    let hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers)?;
     let table = query.table().map_err(|cause| Failure::bad_request(cause).code(Code::InvalidParameter))?;
     let envelope = Envelope::new(query, headers)?;

@@ -15,10 +15,11 @@ use serde::de::{Deserializer, Error, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{Envelope, Layout, PublishHeaders, PublishQuery, decode, read_all, store};
+use crate::http::Shared;
 use crate::http::forward::{Caller, Leader};
 use crate::http::headers::DRY_RUN;
 use crate::http::problem::{Failure, OtherResponses, json};
-use crate::http::{Shared, find};
+use crate::http::service::find_writable;
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
@@ -63,7 +64,7 @@ pub(in crate::http) async fn publish_to_several(
     let (mut here, mut elsewhere) = (Vec::new(), Vec::new());
     for (pipeline, events) in all {
         let leader = Leader::find(&app, &pipeline, &headers).await?;
-        let hosted = leader.is_none().then(|| find(&app, &pipeline)).transpose()?;
+        let hosted = leader.is_none().then(|| find_writable(&app, &pipeline)).transpose()?;
         if !events.get().starts_with('[') {
             let detail = format!("the events of `{pipeline}` aren't an array");
             return Err(Failure::bad_request(detail).help("put them in brackets"));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, build};
+use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, ServicePhase, build};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::Tracker;
 
@@ -92,7 +92,9 @@ impl Alerts {
                     count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
                 }
             }
-            if status.state == PipelineState::Stopped || observed.standbys.contains(&status.name) {
+            // One alert covers all stages of a service that is recovering or has failed.
+            let is_down = status.service.as_ref().is_some_and(|service| service.phase != ServicePhase::Live);
+            if is_down || status.state == PipelineState::Stopped || observed.standbys.contains(&status.name) {
                 continue;
             }
             for (stage, details) in sample.stages() {
@@ -126,13 +128,13 @@ impl Alerts {
         if !observed.outages.0.contains_key(CLUSTER) {
             found.extend(observed.cluster.as_deref().map(rules::cluster));
         }
-        found.extend(observed.outages.0.iter().map(|(name, outage)| rules::outage(name, outage)));
+        found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
         found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
         found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
         found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
         for sample @ Sample { status, .. } in &observed.samples {
             let limits = with_overrides(sample.limits, overrides);
-            let mut own = Vec::from_iter(rules::state(status));
+            let mut own = Vec::from_iter(rules::state(status).into_iter().chain(rules::service(status)));
             let lost = |kind, name: &str| {
                 self.losses.get(&(kind, status.name.clone(), name.to_owned())).map_or(0, |it| it.recent)
             };

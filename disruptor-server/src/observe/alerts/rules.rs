@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use disruptor_api::AlertLevel::{Critical, Warning};
 use disruptor_api::{
-    Alert, AlertKind, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, build,
+    Alert, AlertKind, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, ServicePhase, build,
 };
 
 use super::Identity;
@@ -58,8 +58,10 @@ pub(super) fn disk(space: Space) -> Option<Finding> {
     (space.free < enough).then(|| Finding::new(level, AlertKind::Disk, text, help))
 }
 
-pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Finding {
+pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let (kind, text, help) = match cause {
+        // The rule `service` reports this outage in more detail.
+        Cause::Service => return None,
         Cause::Unopened => (
             AlertKind::Unavailable,
             "It can't be opened",
@@ -77,7 +79,49 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Finding {
         ),
     };
     let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
-    if name == CLUSTER { finding } else { finding.of(name) }
+    Some(if name == CLUSTER { finding } else { finding.of(name) })
+}
+
+/// Reports the most severe problem of a service.
+pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
+    let service = status.service.as_ref()?;
+    if let Some(failure) = &service.failure {
+        let kind = if failure.kind == "diverged" { AlertKind::Diverged } else { AlertKind::ServiceFailed };
+        let help = format!("{}.", capitalize(&failure.help));
+        let mut finding = Finding::new(Critical, kind, capitalize(&failure.reason), help);
+        finding.alert.stage.clone_from(&failure.stage);
+        finding.alert.event = failure.sequence.and_then(|sequence| sequence.try_into().ok());
+        return Some(finding);
+    }
+    let (level, kind, text, help) = match (service.phase, &service.snapshot_problem) {
+        (ServicePhase::Recovering, _) => (
+            Warning,
+            AlertKind::Recovering,
+            capitalize(status.problem.as_deref()?),
+            "The service answers calls when the replay ends. More frequent snapshots shorten a recovery.",
+        ),
+        (ServicePhase::Detached, _) => (
+            Critical,
+            AlertKind::Unavailable,
+            capitalize(status.problem.as_deref()?),
+            "Check the alerts of both pipelines.",
+        ),
+        (_, Some(problem)) => (
+            Warning,
+            AlertKind::Snapshot,
+            format!("The service has a problem with a snapshot: {problem}"),
+            "Fix the cause, and take a snapshot with `disruptor service snapshot`. Until then, a recovery takes \
+             longer, and retention keeps more of the log.",
+        ),
+        _ => return None,
+    };
+    Some(Finding::new(level, kind, text, help))
+}
+
+fn capitalize(text: &str) -> String {
+    let mut text = text.to_owned();
+    text.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
+    text
 }
 
 /// Reports a stopped source, or an embedded source that accepts no events. A served pipeline that accepts no

@@ -1,0 +1,159 @@
+//! Services: replies to calls and queries, a service's status, and the requests of its operator.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The response to a call or a query.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Reply<T = Value> {
+    /// For a call, the sequence of its input in the service's log. For a query, the sequence of the last log
+    /// entry that the state includes, or -1 if the log is empty.
+    pub sequence: i64,
+    /// The service's reply.
+    pub reply: T,
+}
+
+/// The state of a service on one server.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceStatus {
+    /// What the service is doing.
+    pub phase: ServicePhase,
+    /// The service has applied every log entry below this sequence.
+    pub processed: i64,
+    /// Every log entry below this sequence is committed.
+    pub committed: i64,
+    /// The name of the pipeline that receives the service's output events.
+    #[cfg_attr(feature = "utoipa", schema(example = "ledger-outputs"))]
+    pub outputs: String,
+    /// The version of the service's behaviour that the log has switched to.
+    pub version: u32,
+    /// The highest version that this server's program implements.
+    pub build_version: u32,
+    /// The number of pending timers.
+    pub timers: u64,
+    /// The range of the log that the service is replaying. Absent unless the service is recovering.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+    /// The latest snapshot that this server has loaded or written.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<ServiceSnapshot>,
+    /// Why the latest snapshot couldn't be written, or why the recovery ignored a snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_problem: Option<String>,
+    /// The sequences of the inputs that an operator has told the service to skip.
+    pub skips: Vec<i64>,
+    /// Why the service has stopped. Absent unless the phase is `failed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<ServiceFailure>,
+}
+
+/// What a service is doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ServicePhase {
+    /// The service isn't running, because its log or its outputs aren't open on this server.
+    Detached,
+    /// The service is loading a snapshot and replaying its log.
+    Recovering,
+    /// The service applies the leader's log and answers queries.
+    Standby,
+    /// The service answers calls and queries.
+    Live,
+    /// The service has stopped, and needs an operator.
+    Failed,
+    /// A value that this version doesn't know. Servers never send it.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// Prints as on the wire: `live`.
+impl fmt::Display for ServicePhase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The progress of a recovery.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// The sequence at which the replay started.
+    pub from: i64,
+    /// The sequence at which the replay ends.
+    pub to: i64,
+    /// The fraction of the range that has been replayed, from 0 to 1.
+    pub progress: f64,
+}
+
+/// A snapshot of a service's state.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceSnapshot {
+    /// The snapshot includes every log entry below this sequence.
+    pub sequence: i64,
+    /// The size of the snapshot.
+    pub bytes: u64,
+    /// The time of the last log entry that the snapshot includes.
+    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    pub time: String,
+    /// The longest time that a stage paused to clone its state, in seconds. It is 0 for a loaded snapshot.
+    pub pause: f64,
+}
+
+/// Why a service has stopped, and how to get it running again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceFailure {
+    /// The kind of failure: `input`, `timer`, `effect`, `diverged`, `snapshot`, `outputs_behind`, `version` or
+    /// `storage`. Newer servers may add kinds.
+    #[cfg_attr(feature = "utoipa", schema(example = "input"))]
+    pub kind: String,
+    /// The stage that failed, if the failure concerns one stage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stage: Option<String>,
+    /// The sequence of the log entry at which the service stopped, if the failure concerns one entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
+    /// What went wrong.
+    pub reason: String,
+    /// What the operator can do about the failure.
+    pub help: String,
+}
+
+/// Names one entry of a service's log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AtSequence {
+    /// The sequence that the service's failure names.
+    #[cfg_attr(feature = "utoipa", schema(example = 41, minimum = 0))]
+    pub sequence: i64,
+}
+
+/// Asks a service to switch to another version of its behaviour.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Upgrade {
+    /// The new version.
+    #[cfg_attr(feature = "utoipa", schema(example = 2))]
+    pub version: u32,
+}

@@ -1,0 +1,188 @@
+//! `disruptor service`
+
+use std::io::{self, Read};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use disruptor_client::api::{ServicePhase, ServiceStatus};
+use disruptor_client::{Reply, ServiceRequest};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::arguments::Shared;
+use crate::client;
+use crate::failure::{Code, Failure};
+use crate::output::{confirm, duration, plain, show, write_data};
+
+const FIELDS: &[&str] =
+    &["name", "phase", "processed", "committed", "version", "timers", "recovered", "skips", "outputs"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Service {
+    /// Send an input to a service, and print the reply
+    #[command(after_help = r#"Examples:
+  disruptor service call ledger '{"from": "bank", "to": "ben", "amount": 5}'
+  disruptor service call ledger --id payment-41 < transfer.json"#)]
+    Call {
+        #[command(flatten)]
+        request: Request,
+        /// The idempotency key: a repeated call with this id gets the same reply, and has no second effect
+        #[arg(long)]
+        id: Option<String>,
+        /// Send the input as binary data, and not as text
+        #[arg(long)]
+        binary: bool,
+    },
+    /// Read the state of a service, and print the reply
+    #[command(after_help = r#"Example:
+  disruptor service query ledger '{"account": "ben"}'"#)]
+    Query {
+        #[command(flatten)]
+        request: Request,
+        /// Wait until the state includes the call with this sequence
+        #[arg(long, value_name = "SEQUENCE")]
+        after: Option<i64>,
+    },
+    /// List the services with their phase
+    #[command(visible_alias = "ls", after_help = "Example:\n  disruptor service list")]
+    List,
+    /// Show a service's phase, latest snapshot and failure; exit with 1 if the service has failed
+    #[command(after_help = "Example:\n  disruptor service status ledger")]
+    Status {
+        /// The service's name
+        name: String,
+    },
+    /// Skip the input at which a service has failed, now and in every later replay
+    #[command(after_help = "Example:\n  disruptor service skip ledger 41 --yes")]
+    Skip(Decision),
+    /// Accept that a service's results differ from the recorded results, and let the service continue
+    #[command(after_help = "Example:\n  disruptor service accept-divergence ledger 41 --yes")]
+    AcceptDivergence(Decision),
+    /// Restart a failed service on this server from its last snapshot
+    #[command(after_help = "Example:\n  disruptor service restart ledger")]
+    Restart {
+        /// The service's name
+        name: String,
+    },
+    /// Take a snapshot of a service's state
+    #[command(after_help = "Example:\n  disruptor service snapshot ledger")]
+    Snapshot {
+        /// The service's name
+        name: String,
+    },
+    /// Switch all replicas of a service to a version of its behaviour, at the same sequence
+    #[command(after_help = "Example:\n  disruptor service upgrade ledger 2")]
+    Upgrade {
+        /// The service's name
+        name: String,
+        /// The version, which every replica's program must support
+        #[arg(value_name = "VERSION")]
+        to: u32,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Request {
+    /// The service's name
+    name: String,
+    /// The request's body, usually JSON [default: read it from the standard input]
+    data: Option<String>,
+    /// How long the server waits for the reply, such as `500ms` or `1min` [default: 20s]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Decision {
+    /// The service's name
+    name: String,
+    /// The sequence that `disruptor service status` shows for the failure
+    sequence: i64,
+    /// Don't ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Request {
+    fn body(&self) -> Result<Vec<u8>, Failure> {
+        if let Some(data) = self.data.as_ref().filter(|data| *data != "-") {
+            return Ok(data.clone().into_bytes());
+        }
+        let mut body = Vec::new();
+        let read = io::stdin().lock().read_to_end(&mut body);
+        read.map_err(|error| Failure::usage(format!("cannot read the standard input: {error}")))?;
+        Ok(body)
+    }
+
+    fn to<'a>(&self, service: &'a disruptor_client::Service) -> ServiceRequest<'a> {
+        self.timeout.into_iter().fold(service.request(), ServiceRequest::timeout)
+    }
+}
+
+impl Service {
+    pub(crate) fn run(self, shared: &Shared) -> Result<(), Failure> {
+        let client = client::connect(shared)?;
+        // The reply stays raw JSON, so that large numbers keep all their digits.
+        let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
+        let (status, name) = match self {
+            Self::Call { request, id, binary } => {
+                let (service, body) = (client.service(&request.name), request.body()?);
+                let call = id.into_iter().fold(request.to(&service), ServiceRequest::id);
+                let media = if binary { "application/octet-stream" } else { "text/plain" };
+                return print(call.call_bytes(media, &body)?);
+            }
+            Self::Query { request, after } => {
+                let (service, body) = (client.service(&request.name), request.body()?);
+                let query = after.into_iter().fold(request.to(&service), ServiceRequest::after);
+                return print(query.query_bytes(&body)?);
+            }
+            Self::List => {
+                let pipelines = client.pipelines()?;
+                let rows =
+                    pipelines.iter().filter_map(|it| Some(row(shared, &it.name, it.service.as_ref()?)));
+                let rows: Vec<_> = rows.collect();
+                if rows.is_empty() {
+                    anstream::eprintln!(
+                        "this server has no services: a program adds one with `Builder::service`"
+                    );
+                }
+                return show(shared.output, &json!(rows), FIELDS);
+            }
+            Self::Status { name } => (client.service(&name).status()?, name),
+            Self::Skip(Decision { name, sequence, yes }) => {
+                confirm(&format!("skip input {sequence} of `{name}`, also in every later replay?"), yes)?;
+                (client.service(&name).skip(sequence)?, name)
+            }
+            Self::AcceptDivergence(Decision { name, sequence, yes }) => {
+                confirm(&format!("let `{name}` continue with different results from {sequence} on?"), yes)?;
+                (client.service(&name).accept_divergence(sequence)?, name)
+            }
+            Self::Restart { name } => (client.service(&name).restart()?, name),
+            Self::Snapshot { name } => (client.service(&name).snapshot()?, name),
+            Self::Upgrade { name, to } => (client.service(&name).upgrade(to)?, name),
+        };
+        show(shared.output, &row(shared, &name, &status), FIELDS)?;
+        if let Some(it) = status.snapshot.as_ref().filter(|_| !shared.output.is_data()) {
+            println!();
+            let row = json!({"snapshot_at": it.sequence, "bytes": it.bytes, "time": it.time, "pause": duration(it.pause)});
+            show(shared.output, &row, &["snapshot_at", "bytes", "time", "pause"])?;
+        }
+        if let Some(problem) = &status.snapshot_problem {
+            anstream::eprintln!("warning: {}", plain(problem));
+        }
+        match status.failure.filter(|_| status.phase == ServicePhase::Failed) {
+            Some(it) => Err(Failure::new(Code::Failed, plain(&it.reason)).help(plain(&it.help))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns a service's status with its name. A table also shows the progress of a recovery in per cent.
+fn row(shared: &Shared, name: &str, status: &ServiceStatus) -> serde_json::Value {
+    let mut row = json!(status);
+    row["name"] = name.into();
+    if let Some(recovery) = status.recovery.filter(|_| !shared.output.is_data()) {
+        row["recovered"] = format!("{:.0} %", (recovery.progress * 100.0).floor()).into();
+    }
+    row
+}

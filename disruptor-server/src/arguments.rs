@@ -1,0 +1,107 @@
+//! The command line of `disruptor serve`, and of programs that serve their own services.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Parser};
+
+use crate::{Builder, ClusterSettings, Error};
+
+/// The flags of a server. To add flags of your own, flatten this struct into your `clap` parser, and pass it
+/// to [`Builder::arguments`].
+#[derive(Clone, Debug, Args)]
+#[command(about = None, long_about = None)]
+pub struct Arguments {
+    /// The address and port to listen on [default: from the configuration, or 127.0.0.1:8080]
+    #[arg(long, value_name = "ADDRESS")]
+    bind: Option<String>,
+    /// The directory for the pipelines and their events [default: data]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// A file with settings and pipelines: see `disruptor config example`
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Join a cluster, so that pipelines can be replicated to its other servers. See
+    /// docs/operating/membership.md
+    #[arg(long)]
+    cluster: bool,
+    /// This server's name in the cluster [default: the host name]
+    #[arg(long, value_name = "NAME", requires = "cluster")]
+    node: Option<String>,
+    /// The address and port for gossip [default: from the configuration, or 127.0.0.1:7946]
+    #[arg(long, value_name = "ADDRESS", requires = "cluster")]
+    cluster_bind: Option<SocketAddr>,
+    /// The gossip address of another server in the cluster
+    #[arg(long, value_name = "ADDRESS", requires = "cluster")]
+    seed: Vec<String>,
+    /// A NATS server with JetStream [default: from the configuration, or nats://127.0.0.1:4222]
+    #[arg(long, value_name = "URL", requires = "cluster")]
+    nats: Vec<String>,
+    /// Log each request to the standard error
+    #[arg(long)]
+    log_requests: bool,
+    /// Send traces to this OpenTelemetry collector, such as http://127.0.0.1:4318
+    #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
+    traces: Option<String>,
+}
+
+/// Serve durable services and event streams over HTTP
+#[derive(Debug, Parser)]
+#[command(
+    after_help = "SIGTERM and Ctrl-C stop the server after in-flight requests finish. SIGHUP reloads its config."
+)]
+struct Program {
+    #[command(flatten)]
+    server: Arguments,
+}
+
+impl Builder {
+    /// Applies the flags of a command line. A flag that was given overrides the builder's setting.
+    pub fn arguments(mut self, arguments: Arguments) -> Self {
+        let Arguments { bind, data, config, cluster, node, cluster_bind, seed, nats, log_requests, traces } =
+            arguments;
+        (self.address, self.config) = (bind.or(self.address), config.or(self.config));
+        (self.data, self.logs) = (data.unwrap_or(self.data), self.logs || log_requests);
+        if cluster {
+            let given =
+                ClusterSettings { node, bind: cluster_bind, seeds: seed, nats, ..ClusterSettings::default() };
+            self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
+        }
+        let is_set = |url: &String| !url.trim().is_empty();
+        let for_traces = || std::env::var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").ok().filter(is_set);
+        self.traces = traces.filter(is_set).or_else(for_traces).or(self.traces);
+        self
+    }
+
+    /// Like [`run`](Self::run), but first prints the server's address to standard error.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub fn announce_and_run(self) -> Result<(), Error> {
+        let data = self.data.clone();
+        let server = self.start()?;
+        let (address, data) = (server.address(), data.display());
+        print(format_args!("listening on {address}, with the data in {data}; Ctrl-C stops the server"));
+        server.run()
+    }
+
+    /// Runs the server as the program's `main` function. The program accepts the flags of `disruptor serve`,
+    /// such as `--bind`, `--data`, `--config` and `--cluster`, and runs until it gets SIGINT or SIGTERM.
+    ///
+    /// Errors are printed to standard error. The exit code is 2 for invalid flags or an invalid
+    /// configuration, and 1 for other errors.
+    pub fn main(self) -> ExitCode {
+        let Err(error) = self.arguments(Program::parse().server).announce_and_run() else {
+            return ExitCode::SUCCESS;
+        };
+        print(format_args!("error: {error}"));
+        ExitCode::from(if matches!(error, Error::Config(_)) { 2 } else { 1 })
+    }
+}
+
+/// Unlike `eprintln!`, this doesn't panic if standard error is closed.
+fn print(line: std::fmt::Arguments<'_>) {
+    let _ = writeln!(std::io::stderr().lock(), "{line}");
+}

@@ -1,0 +1,372 @@
+//! Calling and querying services.
+
+mod operate;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::Response;
+use disruptor_api::{Code, Reply};
+use disruptor_engine::PublishError;
+use disruptor_service::{CallError, FailureKind};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::body::read_all;
+use super::forward::Caller;
+use super::problem::{Failure, OtherResponses};
+use super::publish::idempotency_key;
+use super::{Path, Query, Shared, find};
+use crate::app::App;
+use crate::pipelines::Hosted;
+use crate::services::{QueryLimits, RequestError, ServiceHost, write_protection};
+
+pub(super) use operate::*;
+
+const DEFAULT_TIMEOUT_SECONDS: f64 = 20.0;
+const MAX_TIMEOUT_SECONDS: f64 = 300.0;
+
+/// How long a request waits for a recovery to end. Most recoveries are short.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The backoff of a request that waits while the service is recovering or has too many calls in flight.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(16);
+
+/// The options of a call.
+#[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct CallOptions {
+    /// How long to wait for the reply, in seconds. The default is 20.
+    #[param(required = false, minimum = 0, maximum = 300)]
+    timeout: Option<f64>,
+}
+
+/// The options of a query.
+#[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields, default)]
+#[into_params(parameter_in = Query)]
+pub(super) struct QueryOptions {
+    /// How long to wait for the reply, in seconds. The default is 20.
+    #[param(required = false, minimum = 0, maximum = 300)]
+    timeout: Option<f64>,
+    /// Wait until the state includes the call with this sequence. Use it to read your own writes from a standby.
+    #[param(required = false)]
+    after: Option<i64>,
+}
+
+/// The header for retrying a call safely.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "this is only the schema of a header")]
+struct CallHeaders {
+    /// Makes a call safe to retry: a call with the same key and input gets the first call's response, and has no
+    /// second effect. A call with the same key and a different input gets 422.
+    #[param(
+        rename = "Idempotency-Key",
+        required = false,
+        value_type = String,
+        min_length = 1,
+        max_length = 1000,
+        pattern = "^[!-~]+$"
+    )]
+    idempotency_key: Option<String>,
+}
+
+/// Call a service
+///
+/// The body is one input of the service. The server responds once the input is durable and the service has
+/// applied it. After a status of 502 or 504, the call may have been applied: repeat it with the same
+/// `Idempotency-Key` to get its reply. After a status of 4xx or 503, this request had no effect.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/call",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service"), CallOptions, CallHeaders),
+    request_body(content(
+        (Value = "application/json", example = json!({"from": "anna", "to": "ben", "amount": 5})),
+        (String = "application/octet-stream"),
+    )),
+    responses(
+        (status = 200, description = "The input's sequence and the service's reply", body = Reply),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn call(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Query(options): Query<CallOptions>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    let options = QueryOptions { timeout: options.timeout, after: None };
+    respond(&app, (&pipeline, Route::Call), options, caller, &headers, body).await
+}
+
+/// Query a service
+///
+/// A query reads the service's state, and isn't written to the log. On the leader, a query sees every call that
+/// was answered before the query was sent. A standby answers from its own replica, which may lag.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/query",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service"), QueryOptions),
+    request_body(content = Value, example = json!({"account": "ben"})),
+    responses(
+        (status = 200, description = "The sequence that the state has reached, and the reply", body = Reply),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn query(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Query(options): Query<QueryOptions>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    respond(&app, (&pipeline, Route::Query), options, caller, &headers, body).await
+}
+
+/// The two routes that clients of a service use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    Call,
+    Query,
+}
+
+/// Returns the service and the route from the target of a request, or `None` if the target isn't a plain call
+/// or query.
+pub(super) fn find_route(target: &str) -> Option<(&str, Route)> {
+    let (name, route) = match target.strip_prefix("/api/v1/disruptor/")?.split_once('/')? {
+        (name, "call") => (name, Route::Call),
+        (name, "query") => (name, Route::Query),
+        _ => return None,
+    };
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
+    (is_plain && !name.is_empty()).then_some((name, route))
+}
+
+/// Responds to a call or a query.
+pub(super) async fn respond(
+    app: &App,
+    (name, route): (&str, Route),
+    options: QueryOptions,
+    caller: Caller,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Response, Failure> {
+    let (service, max_bytes) = {
+        let hosted = find(app, name)?;
+        (service_of(&hosted)?, hosted.pipeline.stream().max_event_bytes())
+    };
+    let seconds = options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+    if !(0.0..=MAX_TIMEOUT_SECONDS).contains(&seconds) {
+        let detail = format!("`timeout` must be from 0 to {MAX_TIMEOUT_SECONDS} seconds");
+        return Err(Failure::bad_request(detail).code(Code::InvalidParameter));
+    }
+    let id = if route == Route::Call { idempotency_key(headers)? } else { None };
+    let help = "send less data, or raise `max_event` in the definition of the service's pipeline";
+    let (body, _memory) = read_all(app, name, caller, body)
+        .await
+        .map_err(|failure| if failure.has_code(Code::TooLarge) { failure.help(help) } else { failure })?;
+    // Check this before parsing, because parsed values need memory that the budget doesn't cover.
+    if body.len() > max_bytes {
+        let detail = format!("the request has {} bytes, and the service accepts {max_bytes}", body.len());
+        return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help));
+    }
+    let body = decode(body, headers)?;
+    if route == Route::Call && body.is_empty() {
+        let failure = Failure::bad_request("the request has no body").code(Code::InvalidInput);
+        return Err(failure.help("send the service's input as the body"));
+    }
+    let (started, timeout) = (Instant::now(), Duration::from_secs_f64(seconds));
+    let mut retry_interval = RETRY_INTERVAL;
+    let responding = loop {
+        let sent = match route {
+            Route::Call => service.backend.call(&body, id),
+            Route::Query => {
+                service.backend.query(&body, QueryLimits { after: options.after.unwrap_or(-1), timeout })
+            }
+        };
+        let patience = match &sent {
+            Err(RequestError::Service(CallError::Busy)) => timeout,
+            Err(RequestError::Service(CallError::Recovering)) => timeout.min(RECOVERY_TIMEOUT),
+            _ => break sent,
+        };
+        if started.elapsed() >= patience || app.is_stopping() {
+            break sent;
+        }
+        tokio::time::sleep(retry_interval).await;
+        retry_interval = (2 * retry_interval).min(MAX_RETRY_INTERVAL);
+    };
+    let fail = |error| failure(&service, route, error);
+    // A query applies its timeout itself, and its error says what it was waiting for.
+    let text = match (responding.map_err(fail)?, route) {
+        (responding, Route::Query) => responding.await,
+        (responding, Route::Call) => {
+            let replied = tokio::time::timeout_at((started + timeout).into(), responding).await;
+            replied.unwrap_or(Err(CallError::Timeout.into()))
+        }
+    };
+    let mut response = Response::new(text.map_err(fail)?.into());
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(response)
+}
+
+/// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
+fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, Failure> {
+    if headers.get(CONTENT_ENCODING).is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"identity")) {
+        let detail = "the request is compressed, which this server doesn't support";
+        return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail).help("send it uncompressed"));
+    }
+    let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
+    let media = media.split(';').next().unwrap_or_default().trim();
+    // Without `-H`, curl sends the type of a form.
+    let is_text = matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") || {
+        let media = media.to_ascii_lowercase();
+        media.starts_with("text/") || media.contains("json")
+    };
+    if !is_text {
+        return Ok(body);
+    }
+    disruptor_decode::to_utf8(body).map_err(|error| {
+        Failure::bad_request(format!("the body isn't readable text: {}", error.text))
+            .code(Code::InvalidInput)
+            .help("send uncompressed UTF-8, or send binary data as application/octet-stream")
+    })
+}
+
+/// Returns the service whose log this pipeline is.
+fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, Failure> {
+    hosted.pipeline.service().cloned().ok_or_else(|| {
+        let name = hosted.pipeline.spec().name.as_str();
+        let (detail, help) = match hosted.pipeline.spec().service.as_deref() {
+            Some(service) if service == name => (
+                format!("this server has the log of `{name}`, but doesn't run the service"),
+                "send the request to the program that declares the service".to_owned(),
+            ),
+            Some(service) => (
+                format!("`{name}` holds the outputs of a service"),
+                format!("send the request to the service `{service}`"),
+            ),
+            None => (
+                format!("the pipeline `{name}` isn't a service"),
+                format!("publish events to it with POST /api/v1/disruptor/{name}/events"),
+            ),
+        };
+        Failure::new(StatusCode::NOT_FOUND, detail).code(Code::NotService).help(help)
+    })
+}
+
+/// Returns the pipeline with this name, unless only a service may write to it.
+pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, Failure> {
+    let hosted = find(app, name)?;
+    match write_protection(hosted.pipeline.spec()) {
+        Some(problem) => Err(owned(problem.text).help(problem.help.unwrap_or_default())),
+        None => Ok(hosted),
+    }
+}
+
+/// Refuses to delete a pipeline that one of this program's services needs.
+pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), Failure> {
+    let kinds = app.pipelines.kinds();
+    let Some(service) = kinds.services.owner_of(name) else { return Ok(()) };
+    let help =
+        "stop the program, and delete the pipeline through `disruptor serve` on the same data directory";
+    Err(owned(format!("the running service `{}` needs the pipeline `{name}`", service.name)).help(help))
+}
+
+/// Refuses to start or stop the stages of a service's log, because only the service controls them.
+pub(super) fn check_switch(hosted: &Hosted) -> Result<(), Failure> {
+    let Some(service) = hosted.pipeline.service() else { return Ok(()) };
+    let detail =
+        format!("the stages of the service `{}` can't be started or stopped separately", service.name);
+    Err(owned(detail).help(format!("restart the service with `disruptor service restart {}`", service.name)))
+}
+
+fn owned(detail: String) -> Failure {
+    Failure::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
+}
+
+/// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may have
+/// been applied never gets that status.
+fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure {
+    let internal = |detail: String| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
+    let error = match error {
+        RequestError::Service(error) => error,
+        RequestError::Invalid(detail) => return Failure::bad_request(detail).code(Code::InvalidInput),
+        RequestError::NoQueries => {
+            return Failure::new(
+                StatusCode::NOT_FOUND,
+                format!("the service `{}` has no queries", service.name),
+            )
+            .code(Code::NotService)
+            .help("the service's program can add queries with `Served::query`");
+        }
+        RequestError::Reply(sequence, error) => {
+            return internal(format!(
+                "the service replied at sequence {sequence}, but not with JSON: {error}"
+            ));
+        }
+    };
+    let unknown = |reason: &str| {
+        Failure::new(StatusCode::GATEWAY_TIMEOUT, format!("the call may have been applied: {reason}"))
+            .code(Code::OutcomeUnknown)
+            .help("repeat the call with the same Idempotency-Key to get its reply")
+    };
+    let unprocessable =
+        |code, detail: String| Failure::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(code);
+    match error {
+        CallError::Timeout if route == Route::Call => unknown("no reply arrived before the timeout"),
+        CallError::Interrupted { reason } if route == Route::Call => unknown(&reason),
+        CallError::Timeout => {
+            Failure::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
+        }
+        CallError::Interrupted { reason } => Failure::later(format!("the request was interrupted: {reason}")),
+        CallError::Recovering => match service.outage() {
+            Some(reason) => Failure::later(reason).code(Code::ServiceRecovering),
+            None => Failure::later(format!(
+                "the service hasn't caught up: it has applied the log entries below {}",
+                service.status().processed
+            )),
+        },
+        CallError::Closed => {
+            Failure::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
+        }
+        CallError::Busy => Failure::later("the service has too many calls in flight").code(Code::RingFull),
+        CallError::NotLeader => PublishError::Standby.into(),
+        CallError::Failed(failure) => {
+            let described = service.describe_failure(&failure);
+            let failed = Failure::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);
+            // The service recovers from a storage failure without an operator.
+            if failure.kind == FailureKind::Storage {
+                failed.retry(Duration::from_secs(1))
+            } else {
+                failed.code(Code::ServiceFailed)
+            }
+        }
+        CallError::IdReused { sequence } => {
+            let detail =
+                format!("the Idempotency-Key belongs to call {sequence}, which has a different input");
+            unprocessable(Code::IdempotencyKeyReused, detail)
+                .help("repeat the first call exactly, or give this call a new key")
+        }
+        CallError::Skipped { sequence } => unprocessable(
+            Code::CallSkipped,
+            format!("an operator has skipped this call at sequence {sequence}"),
+        )
+        .help("use a new Idempotency-Key to send the input again"),
+        CallError::Invalid { reason } => Failure::bad_request(reason).code(Code::InvalidInput),
+        CallError::Publish(error) => error.into(),
+        error => internal(error.to_string()),
+    }
+}

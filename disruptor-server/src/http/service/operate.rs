@@ -1,0 +1,168 @@
+//! A service's status, and the actions of its operator.
+
+use std::time::Instant;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use disruptor_api::{AtSequence, ServicePhase, ServiceStatus, Upgrade};
+use disruptor_service::{CallError, Error};
+use serde::de::DeserializeOwned;
+
+use super::{MAX_RETRY_INTERVAL, RECOVERY_TIMEOUT, Route, failure, service_of};
+use crate::app::App;
+use crate::http::manage::blocking;
+use crate::http::problem::{Failure, OtherResponses, json};
+use crate::http::{Path, Payload, Shared, find};
+use crate::services::Action;
+use crate::util::log;
+
+/// Show the state of a service on this server
+#[utoipa::path(
+    get,
+    path = "/api/v1/disruptor/{pipeline}/service",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    responses(
+        (status = 200, description = "The service's state", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn service_status(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    Ok(json(StatusCode::OK, &service_of(&*find(&app, &pipeline)?)?.status()))
+}
+
+/// Skip the input at which a service has failed
+///
+/// The input stays in the log, but this recovery and all later replays skip it, on every replica. The sequence
+/// must be the sequence in the service's failure.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/skip",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    request_body = AtSequence,
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn skip_input(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+}
+
+/// Accept that a service has diverged
+///
+/// The service restarts, and continues although its results differ from the recorded results. The sequence
+/// must be the sequence in the service's failure.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/accept-divergence",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    request_body = AtSequence,
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn accept_divergence(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+}
+
+/// Restart a failed service on this server
+///
+/// The service discards its state in memory, loads its last snapshot, and replays the rest of its log.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/restart",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn restart_service(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    operate(&app, &pipeline, Action::Restart).await
+}
+
+/// Take a snapshot of a service's state
+///
+/// The server responds once the snapshot is stored.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/snapshot",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn take_snapshot(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+) -> Result<Response, Failure> {
+    operate(&app, &pipeline, Action::Snapshot).await
+}
+
+/// Switch a service to a version of its behaviour
+///
+/// The switch is an entry in the log, so all replicas and replays switch at the same sequence.
+#[utoipa::path(
+    post,
+    path = "/api/v1/disruptor/{pipeline}/service/upgrade",
+    tag = "services",
+    params(("pipeline" = String, Path, description = "The name of the service")),
+    request_body = Upgrade,
+    responses(
+        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
+        OtherResponses,
+    ),
+)]
+pub(in crate::http) async fn upgrade_service(
+    State(app): State<Shared>,
+    Path(pipeline): Path<String>,
+    Payload(body): Payload,
+) -> Result<Response, Failure> {
+    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
+    serde_json::from_slice(body).map_err(|error| {
+        Failure::bad_request(format!("the body is invalid: {error}"))
+            .help(format!("send {{\"{field}\": NUMBER}}"))
+    })
+}
+
+async fn operate(app: &App, name: &str, action: Action) -> Result<Response, Failure> {
+    let service = service_of(&*find(app, name)?)?;
+    let backend = service.backend.clone();
+    blocking(move || backend.operate(action)).await?.map_err(|error| match error {
+        Error::Unavailable(error) => failure(&service, Route::Query, error.into()),
+        Error::Failed(error) => failure(&service, Route::Query, CallError::Failed(error).into()),
+        error => Failure::new(StatusCode::CONFLICT, error.to_string()),
+    })?;
+    log(format_args!("service `{name}`: an operator {action}"));
+    // If the recovery is short, the response shows whether the action has helped.
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while service.status().phase == ServicePhase::Recovering && Instant::now() < deadline {
+        tokio::time::sleep(MAX_RETRY_INTERVAL).await;
+    }
+    Ok(json(StatusCode::OK, &service.status()))
+}

@@ -1,0 +1,182 @@
+//! The services that a program adds to its server.
+//!
+//! A service `NAME` owns two ordinary pipelines: `NAME` is its log, and `NAME-outputs` receives its output
+//! events. Reading, retention, replication and monitoring therefore work as for any other pipeline. The key
+//! `service` in both definitions tells every server that nothing else may write to these pipelines.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `served` | what users pass to the builder, and the conversion between HTTP bodies and the service's types |
+//! | `host` | runs a service while both of its pipelines are open |
+//! | `report` | the service's status, stages and topology as the API shows them |
+
+mod host;
+mod report;
+mod served;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_api::{Consistency, Definition, Problem};
+use disruptor_service::Phase;
+
+pub(crate) use host::{Link, ServiceHost};
+pub use served::Served;
+pub(crate) use served::{Action, Backend, QueryLimits, RequestError};
+
+/// The outputs pipeline has the name of its service with this suffix.
+const OUTPUTS_SUFFIX: &str = "-outputs";
+
+/// Leaves room for the suffix in a pipeline's name.
+const MAX_NAME_BYTES: usize = 100 - OUTPUTS_SUFFIX.len();
+
+/// Returns the name of the pipeline that receives a service's output events.
+pub(crate) fn outputs_name(service: &str) -> String {
+    format!("{service}{OUTPUTS_SUFFIX}")
+}
+
+/// Whether the definition describes the log of a service.
+pub(crate) fn is_log(definition: &Definition) -> bool {
+    definition.service.as_ref() == Some(&definition.name)
+}
+
+/// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.
+pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
+    Some(protection(&definition.name, definition.service.as_ref()?))
+}
+
+fn protection(pipeline: &str, service: &str) -> Problem {
+    let part = if pipeline == service { "log" } else { "outputs" };
+    Problem::new(format!("only the service `{service}` writes to `{pipeline}`, which holds its {part}"))
+        .help(format!("send inputs to the service with POST /api/v1/disruptor/{service}/call"))
+}
+
+/// The services of one server, by name.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Services(Arc<BTreeMap<String, Arc<ServiceHost>>>);
+
+impl Services {
+    /// Returns an error if a name is invalid, or if two services would share a pipeline.
+    pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
+        let (mut hosts, mut problems) = (BTreeMap::new(), Vec::new());
+        for (name, backend) in added {
+            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_plain) {
+                let text = format!("`{}` isn't a valid name for a service", name.escape_debug());
+                let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
+                problems.push(Problem::new(text).help(help));
+            } else if hosts.contains_key(name) || added.iter().any(|(other, _)| outputs_name(other) == *name)
+            {
+                let text = format!("two services need the pipeline `{name}`");
+                problems.push(Problem::new(text).help("rename one of the services"));
+            } else if backend.phase().0 != Phase::Detached {
+                let text = format!("the service `{name}` is already running");
+                problems
+                    .push(Problem::new(text).help("pass its builder to `Served::new`, without starting it"));
+            } else {
+                hosts.insert(name.clone(), Arc::new(ServiceHost::new(name, Arc::clone(backend))));
+            }
+        }
+        if problems.is_empty() { Ok(Self(Arc::new(hosts))) } else { Err(problems) }
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&Arc<ServiceHost>> {
+        self.0.get(name)
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ServiceHost>> {
+        self.0.values()
+    }
+
+    /// Waits until no service is recovering, for at most `limit`.
+    pub(crate) fn wait_for_recovery(&self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        while self.all().any(|host| host.backend.phase().0 == Phase::Recovering) && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    /// Returns the service that needs the pipeline with this name as its log or its outputs.
+    pub(crate) fn owner_of(&self, pipeline: &str) -> Option<&Arc<ServiceHost>> {
+        self.get(pipeline).or_else(|| self.get(pipeline.strip_suffix(OUTPUTS_SUFFIX)?))
+    }
+
+    /// Records in a user's definition which service owns the pipeline. `stored` is the owner in the
+    /// pipeline's stored definition, which counts even if this program doesn't run that service.
+    pub(crate) fn adopt(
+        &self,
+        mut definition: Definition,
+        stored: Option<String>,
+    ) -> Result<Definition, Problem> {
+        let owner = stored.or_else(|| Some(self.owner_of(&definition.name)?.name.clone()));
+        if definition.service.is_some() && definition.service != owner {
+            let problem = Problem::new("only the server sets the key `service`").at("/service");
+            return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
+        }
+        definition.service = owner;
+        if definition.service.is_some() && !is_log(&definition) {
+            // Each replica of a service computes the same outputs, and stores them locally.
+            definition.consistency = None;
+        }
+        Ok(definition)
+    }
+
+    /// Adds the pipelines of all services to a configuration's pipelines. Each log comes before its outputs,
+    /// because the log determines the first sequence of new outputs.
+    pub(crate) fn add_pipelines(
+        &self,
+        pipelines: &mut Vec<Definition>,
+        is_cluster: bool,
+    ) -> Result<(), Problem> {
+        let mut owned = Vec::new();
+        for name in self.all().flat_map(|host| [host.name.clone(), outputs_name(&host.name)]) {
+            // If there are several definitions, prefer one with settings to one that consists only of a name.
+            let bare = Definition::new(&name);
+            let configured = pipelines.iter().find(|it| it.name == name && **it != bare).cloned();
+            pipelines.retain(|it| it.name != name);
+            let mut definition = self.adopt(configured.unwrap_or(bare), None)?;
+            if is_cluster && is_log(&definition) {
+                definition.consistency.get_or_insert(Consistency::Quorum);
+            }
+            owned.push(definition);
+        }
+        pipelines.splice(..0, owned);
+        Ok(())
+    }
+
+    /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't use.
+    /// `targets` maps the pipelines that the definition's stages publish to, to their locations.
+    pub(crate) fn problems(
+        &self,
+        definition: &Definition,
+        targets: &BTreeMap<String, String>,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (target, place) in targets {
+            problems.extend(self.owner_of(target).map(|host| protection(target, &host.name).at(place)));
+        }
+        let name = &definition.name;
+        let owner = definition.service.as_ref().or_else(|| Some(&self.owner_of(name)?.name));
+        let Some(service) = owner else { return problems };
+        if !definition.inputs.is_empty() {
+            problems.push(protection(name, service).at("/inputs"));
+        }
+        if name != service {
+            return problems;
+        }
+        if definition.flow.is_some() || !definition.stages.is_empty() {
+            let text = format!("`{name}` is the log of a service, whose program declares its stages");
+            let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
+            let help =
+                format!("add these stages to `{}`, which receives the output events", outputs_name(name));
+            problems.push(Problem::new(text).at(place).help(help));
+        }
+        if definition.consistency == Some(Consistency::Async) {
+            let text = "with `async`, a failover could lose calls that the service has already answered";
+            problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
+        }
+        problems
+    }
+}

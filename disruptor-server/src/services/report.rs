@@ -1,0 +1,206 @@
+//! A service's status, stages and topology, as the API shows them.
+
+use disruptor_api::{
+    PipelineState, PipelineStatus, Recovery, ServiceFailure, ServicePhase, ServiceSnapshot, ServiceStatus,
+    StageStatus, Topology, TopologyStage, build,
+};
+use disruptor_runtime::Sequence;
+use disruptor_service::{Failure, FailureKind, Phase, StageInfo, StageKind, Status};
+use disruptor_topology::Drawing;
+
+use super::{ServiceHost, outputs_name};
+use crate::util::{lock, log};
+
+impl ServiceHost {
+    pub(crate) fn status(&self) -> ServiceStatus {
+        self.describe(&self.backend.status())
+    }
+
+    /// Returns why the service answers no requests on this server.
+    pub(crate) fn outage(&self) -> Option<String> {
+        outage(&self.status())
+    }
+
+    /// Adds the service and its declared stages to the status of the service's log.
+    pub(crate) fn complete(&self, pipeline: &mut PipelineStatus) {
+        let status = self.backend.status();
+        let service = self.describe(&status);
+        self.log_failure(&service);
+        if let Some(reason) = outage(&service) {
+            pipeline.state = PipelineState::Unavailable;
+            pipeline.problem.get_or_insert(reason);
+        }
+        pipeline.stages.extend(self.stages(&status));
+        pipeline.service = Some(service);
+    }
+
+    /// Returns the declared stages and their order.
+    pub(crate) fn topology(&self) -> Topology {
+        let (topology, infos) = self.backend.declaration();
+        let stages = self.ordered_stages().into_iter().map(|(name, after)| TopologyStage {
+            name: name.to_owned(),
+            kind: infos.iter().find(|info| info.name == name).map_or(name, kind).to_owned(),
+            after,
+        });
+        let drawing =
+            Drawing::from(topology).order_only().of_pipeline(&self.name, topology.ring, topology.producers);
+        Topology {
+            name: self.name.clone(),
+            flow: drawing.chains(),
+            stages: stages.collect(),
+            text: drawing.text(),
+            mermaid: drawing.mermaid(),
+            dot: drawing.dot(),
+        }
+    }
+
+    /// Returns each declared stage with its direct upstream stages. Every stage comes after its upstream stages.
+    fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
+        let rows = self.backend.declaration().0.stages;
+        let mut order = Vec::new();
+        while let Some(next) = (0..rows.len())
+            .find(|it| !order.contains(it) && rows[*it].after.iter().all(|up| order.contains(up)))
+        {
+            order.push(next);
+        }
+        let after = |index: usize| rows[index].after.iter().map(|up| rows[*up].name.to_owned()).collect();
+        order.into_iter().map(|index| (rows[index].name, after(index))).collect()
+    }
+
+    /// Returns the status of the user's stages.
+    ///
+    /// The ring counts its own slots, not log sequences. A stage's position is therefore derived from the
+    /// service's position and from the distance between the stages in the ring. Queries also occupy slots, so
+    /// the position of a busy stage is approximate.
+    fn stages(&self, status: &Status) -> Vec<StageStatus> {
+        let infos = self.backend.declaration().1;
+        let ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
+        let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
+        let slowest = ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor).min().unwrap_or(0);
+        let (committed, mut stages) = (status.committed.unsigned_abs(), Vec::<StageStatus>::new());
+        for (name, after) in self.ordered_stages() {
+            let Some(info) = infos.iter().find(|info| info.name == name) else { continue };
+            let own = ring.iter().find(|it| it.stage == name);
+            let position = status.processed + own.map_or(0, |it| it.cursor - slowest);
+            let position = position.max(0).unsigned_abs().min(committed);
+            let upstream = stages.iter().filter(|it| after.contains(&it.name)).map(|it| it.position).min();
+            let failure = status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
+            stages.push(build!(StageStatus {
+                name: name.to_owned(),
+                kind: kind(info).to_owned(),
+                position,
+                lag: committed - position,
+                waiting: upstream.unwrap_or(committed).saturating_sub(position),
+                handled: position.saturating_sub(status.recovery_from.unsigned_abs()),
+                failed: own.map_or(0, |it| it.counters.skipped),
+                last_error: failure.map(|failure| failure.reason.clone()),
+                after,
+            }));
+        }
+        stages
+    }
+
+    fn describe(&self, status: &Status) -> ServiceStatus {
+        let (from, to) = (status.recovery_from, status.recovery_to);
+        let replayed = (status.processed - from) as f64 / (to - from).max(1) as f64;
+        build!(ServiceStatus {
+            phase: match status.phase {
+                Phase::Recovering => ServicePhase::Recovering,
+                Phase::Standby => ServicePhase::Standby,
+                Phase::Live => ServicePhase::Live,
+                Phase::Failed => ServicePhase::Failed,
+                _ => ServicePhase::Detached,
+            },
+            processed: status.processed,
+            committed: status.committed,
+            outputs: outputs_name(&self.name),
+            version: status.version,
+            build_version: status.build_version,
+            timers: status.timers as u64,
+            recovery: (status.phase == Phase::Recovering).then(|| build!(Recovery {
+                from,
+                to,
+                progress: replayed.clamp(0.0, 1.0)
+            })),
+            snapshot: status.snapshot.map(|it| build!(ServiceSnapshot {
+                sequence: it.next,
+                bytes: it.bytes as u64,
+                time: humantime::format_rfc3339_seconds(it.time).to_string(),
+                pause: it.pause.as_secs_f64(),
+            })),
+            snapshot_problem: status.snapshot_problem.clone(),
+            skips: status.skips.iter().map(|skip| skip.sequence).collect::<Vec<Sequence>>(),
+            failure: status.failure.as_ref().map(|failure| self.describe_failure(failure)),
+        })
+    }
+
+    /// Describes a failure, with the commands that resolve it.
+    pub(crate) fn describe_failure(&self, failure: &Failure) -> ServiceFailure {
+        let (name, text, hint) = (&self.name, failure.to_string(), failure.hint());
+        let skip = |sequence| format!("skip that sequence with `disruptor service skip {name} {sequence}`");
+        let (kind, help) = match (failure.kind, failure.sequence) {
+            (FailureKind::Input, Some(at)) => ("input", format!("deploy a fix, or {}", skip(at))),
+            (FailureKind::Timer(_), Some(at)) => ("timer", format!("deploy a fix, or {}", skip(at))),
+            (FailureKind::Effect, at) => {
+                let skip = at.map(|at| format!(", or {}", skip(at))).unwrap_or_default();
+                ("effect", format!("fix the cause and run `disruptor service restart {name}`{skip}"))
+            }
+            (FailureKind::Diverged, Some(at)) => {
+                ("diverged", format!("{hint} with `disruptor service accept-divergence {name} {at}`"))
+            }
+            (FailureKind::Diverged, None) => ("diverged", hint.to_owned()),
+            (FailureKind::Snapshot, _) => ("snapshot", hint.to_owned()),
+            (FailureKind::OutputsBehind, _) => ("outputs_behind", hint.to_owned()),
+            (FailureKind::Version, _) => ("version", hint.to_owned()),
+            (FailureKind::Storage, _) => ("storage", format!("check the disk; {hint}")),
+            _ => ("other", hint.to_owned()),
+        };
+        build!(ServiceFailure {
+            kind: kind.to_owned(),
+            stage: failure.stage.clone(),
+            sequence: failure.sequence,
+            reason: text.strip_suffix(&format!("; {hint}")).unwrap_or(&text).to_owned(),
+            help,
+        })
+    }
+
+    /// Writes each new failure to the server's log once.
+    fn log_failure(&self, status: &ServiceStatus) {
+        let mut logged = lock(&self.logged);
+        match &status.failure {
+            Some(failure) if *logged != failure.reason => {
+                log(format_args!(
+                    "service `{}`: {}; {}",
+                    self.name,
+                    failure.reason.escape_debug(),
+                    failure.help
+                ));
+                logged.clone_from(&failure.reason);
+            }
+            None if status.phase == ServicePhase::Live => logged.clear(),
+            _ => {}
+        }
+    }
+}
+
+fn outage(status: &ServiceStatus) -> Option<String> {
+    match (&status.failure, status.recovery) {
+        (Some(failure), _) => Some(failure.reason.clone()),
+        (_, Some(recovery)) => {
+            let percent = (recovery.progress * 100.0).floor();
+            Some(format!("the service is recovering, and has completed {percent} % of its replay"))
+        }
+        _ if status.phase == ServicePhase::Detached => {
+            Some(format!("the service isn't running, because its log or `{}` isn't open", status.outputs))
+        }
+        _ => None,
+    }
+}
+
+fn kind(stage: &StageInfo) -> &'static str {
+    match stage.kind {
+        StageKind::State => "state",
+        StageKind::Effect => "effect",
+        _ => "plain",
+    }
+}
