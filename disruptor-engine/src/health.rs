@@ -16,6 +16,9 @@ const BACKLOG_WINDOW: Duration = Duration::from_secs(30);
 /// The time within which restarts and errors are counted.
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
+/// By default, a consumer that doesn't get past an event for this long is reported.
+const LONG_STALL: Duration = Duration::from_secs(10);
+
 /// The interval at which readings are kept for the backlog and failure windows.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -37,7 +40,7 @@ impl Default for AlertLimits {
     /// 60 failures within a minute. Latency has no limit.
     fn default() -> Self {
         Self {
-            busy_for: Duration::from_secs(10),
+            busy_for: LONG_STALL,
             critical_after: Duration::from_secs(60),
             lag: None,
             latency: Duration::MAX,
@@ -214,6 +217,10 @@ impl Tracker {
             return;
         }
         if reading.position != before.position {
+            if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
+                // The retries were reported as a stall. A consumer that has recovered isn't failing any more.
+                self.samples.iter_mut().for_each(|sample| sample.reading.errors = reading.errors);
+            }
             (self.stalled_since, self.furthest, self.errors_before) = (None, None, reading.errors);
         }
         // During a long batch or a replay, the current event advances but the position doesn't. The current
@@ -312,6 +319,14 @@ mod tests {
         assert_eq!(changes(AlertLimits::default(), read), expected);
         let strict = AlertLimits::default().critical_after(Duration::from_secs(3));
         assert_eq!(changes(strict, read), [(3, Some((Stalled, true))), (100, None)]);
+    }
+
+    #[test]
+    fn the_retries_of_a_stall_are_not_reported_after_it_ends() {
+        let read =
+            |second: u64| Reading { errors: 9 * second.min(20), ..at(second / 20, 1 - second.min(20) / 20) };
+        let changes = changes(AlertLimits::default(), read);
+        assert_eq!(changes[1..], [(10, Some((Stalled, false))), (20, None)]);
     }
 
     #[test]

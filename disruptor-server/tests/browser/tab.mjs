@@ -55,8 +55,13 @@ export class Tab {
    * @returns {Promise<string[]>}
    */
   texts(selector) {
-    return this.page.$$eval(selector, (elements) =>
-      elements.filter((element) => element.checkVisibility()).map((element) => element.textContent ?? ""),
+    // One call finds and reads the elements, because a refresh of the page may replace them between two calls.
+    return this.page.evaluate(
+      (selector) =>
+        [...document.querySelectorAll(selector)]
+          .filter((element) => element.checkVisibility())
+          .map((element) => element.textContent ?? ""),
+      selector,
     );
   }
 
