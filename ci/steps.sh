@@ -98,6 +98,6 @@ members() {
 step_feature_tests() {
   local packages
   mapfile -t packages < <(comm -23 <(members --workspace) <(members))
-  packages+=(disruptor-{runtime,journal,crash,engine,ipc} market ui)
+  packages+=(disruptor-{runtime,journal,crash,engine,ipc,service} market ui)
   cargo test --all-features "${packages[@]/#/--package=}"
 }

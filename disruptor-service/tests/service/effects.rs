@@ -1,0 +1,114 @@
+//! Stages with effects.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use disruptor_service::{FailureKind, Phase, Sequence, disruptor};
+use testkit::{LONG, until};
+
+use crate::bank::Command::Add;
+use crate::bank::*;
+
+fn seen(notified: &Notified) -> Vec<Sequence> {
+    notified.lock().expect("not poisoned").clone()
+}
+
+#[test]
+fn a_replay_does_not_repeat_effects() {
+    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
+    let mut expected = Vec::new();
+    for round in 0..4 {
+        let builder = notifying(&notified);
+        let bank = if round == 3 { builder.ignore_snapshots() } else { builder }.start(&scratch).expect("started");
+        let first = bank.call_batch(&vec![Add(1, 1); 100]).expect("replies").sequence;
+        expected.extend(first..first + 100);
+        until("the effect has run", || seen(&notified).last() == expected.last());
+        if round == 1 { drop(bank) } else { crash(bank) }
+    }
+    assert_eq!(seen(&notified), expected);
+}
+
+#[test]
+fn a_failed_effect_resumes_at_its_call_and_can_be_skipped_without_changing_the_state() {
+    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
+    let is_down = Arc::new(AtomicBool::new(true));
+    let (sequences, down) = (Arc::clone(&notified), Arc::clone(&is_down));
+    let notify = move |reply: &Reply, sequence| match reply.0[0] {
+        2 if down.load(Ordering::SeqCst) => Err("the mail server is down".to_owned()),
+        4 => panic!("no address"),
+        _ => {
+            sequences.lock().expect("not poisoned").push(sequence);
+            Ok(())
+        }
+    };
+    let bank = bank_with(Build::default(), notify).start(&scratch).expect("started");
+    drop(bank.send_batch(&vec![Add(1, 1); 5]).expect("sent"));
+    let failure = || {
+        until("the service has failed", || bank.status().phase == Phase::Failed);
+        bank.status().failure.expect("a failure")
+    };
+    assert_eq!(
+        failure().to_string(),
+        "stage `notify` stopped the service at sequence 1: the mail server is down; fix the cause and restart \
+         the service, or skip that sequence"
+    );
+    is_down.store(false, Ordering::SeqCst);
+    bank.restart().expect("restarted");
+    assert_eq!((failure().kind, failure().sequence), (FailureKind::Effect, Some(3)));
+    bank.skip(3).expect("skipped");
+    until("the effect has run", || seen(&notified).len() >= 4);
+    assert_eq!((seen(&notified), ledger(&bank).balances[&1]), (vec![0, 1, 2, 4], 5));
+}
+
+#[derive(Default)]
+struct Number {
+    input: u64,
+    reply: u64,
+}
+
+disruptor! {
+    struct Quiet;
+    event: Number;
+    input: input: u64;
+    reply: reply: u64;
+    double(&input, &mut reply) = |input, reply| *reply = 2 * input;
+    < journal -> double >
+}
+
+disruptor! {
+    struct Batched;
+    event: Number;
+    ring: 16;
+    input: input: u64;
+    reply: reply: u64;
+    double(&input, &mut reply) = |input, reply| *reply = 2 * input;
+    store(&input: u64, end_of_batch) { effect };
+    < journal -> double -> store >
+}
+
+#[test]
+fn a_new_effect_starts_at_the_end_and_sees_the_end_of_every_batch() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let quiet = Quiet {}.service().log(options()).outputs(options()).start(&scratch).expect("started");
+    assert_eq!(quiet.call(&1_000).expect("a reply").value, 2_000);
+    quiet.detach();
+
+    let (flushed, mut buffer) = (Arc::new(Mutex::new(Vec::new())), Vec::new());
+    let sink = Arc::clone(&flushed);
+    let store = move |input: &u64, end_of_batch: bool| {
+        buffer.push(*input);
+        if end_of_batch {
+            sink.lock().expect("not poisoned").append(&mut buffer);
+        }
+    };
+    let builder = Batched { store }.service().log(options()).outputs(options()).timeout(LONG);
+    let batched = builder.snapshot_every(7).start(&scratch).expect("recovered");
+    for input in 0..300 {
+        drop(batched.send(&input).expect("sent"));
+    }
+    batched.stop().expect("no failure");
+    assert!(flushed.lock().expect("not poisoned").iter().copied().eq(0..300));
+
+    let quiet = Quiet {}.service().log(options()).outputs(options()).start(&scratch).expect("recovered");
+    until("the removed effect has no position", || quiet.log().expect("attached").consumers().is_empty());
+}

@@ -1,0 +1,120 @@
+//! Inputs and timers that stop a service, and builds that diverge.
+
+use disruptor_service::{CallError, Error, Failure, FailureKind, Phase};
+use testkit::until;
+
+use crate::bank::Command::{Add, Emit, Nothing, Poison, Remind};
+use crate::bank::*;
+
+fn failure_of(bank: &BankService) -> Failure {
+    until("the service has failed", || bank.status().phase == Phase::Failed);
+    bank.status().failure.expect("a failure")
+}
+
+fn refused(started: Result<BankService, Error>) -> Failure {
+    match started {
+        Err(Error::Failed(failure)) => failure,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Leaves a log in which sequence 1 is poison, between two good calls.
+fn poisoned() -> tempfile::TempDir {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    let interrupted = bank.call_batch(&[Add(1, 5), Poison, Add(1, 6)]).expect_err("it panics");
+    assert!(interrupted.may_be_applied() && interrupted.to_string().contains("at sequence 1"), "{interrupted}");
+    let failure = failure_of(&bank);
+    assert_eq!(
+        failure.to_string(),
+        "stage `business` stopped the service at sequence 1: panicked: poisoned; deploy a fix, or skip that sequence"
+    );
+    assert_eq!(bank.call(&Nothing), Err(CallError::Failed(failure.clone())));
+    assert_eq!(bank.query(|_: &Ledger| ()), Err(CallError::Failed(failure.clone())));
+    assert_eq!(bank.stop(), Err(failure));
+    scratch
+}
+
+#[test]
+fn a_fix_lets_the_poison_through() {
+    let scratch = poisoned();
+    assert_eq!(refused(bank().start(&scratch)).sequence, Some(1));
+    let fixed = bank_of(Build { is_fixed: true, ..Build::default() }).start(&scratch).expect("recovered");
+    assert_eq!(outputs(&fixed), ["1=5", "poison", "1=11"]);
+}
+
+#[test]
+fn a_skip_holds_in_every_later_replay_even_after_a_fix() {
+    let scratch = poisoned();
+    assert_eq!(refused(bank().skip(0).start(&scratch)).sequence, Some(1), "only a failure can be skipped");
+    let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
+    for builder in [bank().skip(1), bank(), fixed(), fixed().ignore_snapshots()] {
+        let bank = builder.start(&scratch).expect("recovered");
+        assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 11)]);
+        assert_eq!(outputs(&bank), ["1=5", "1=11"]);
+        assert_eq!(bank.status().skips[0].reason, "panicked: poisoned");
+    }
+}
+
+#[test]
+fn a_running_service_skips_and_tells_the_retry() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    assert!(matches!(bank.skip(0), Err(Error::Rejected { .. })));
+    let before = bank.send(&Add(1, 5)).expect("sent");
+    bank.request().id("poison").call(&Poison).expect_err("it panics");
+    assert_eq!(before.wait().expect("the call before the poison is answered").value, Reply(vec![5]));
+    let sequence = failure_of(&bank).sequence.expect("a sequence");
+    assert!(matches!(bank.skip(sequence + 1), Err(Error::Rejected { .. })));
+    bank.skip(sequence).expect("skipped");
+    assert_eq!(bank.request().id("poison").call(&Poison), Err(CallError::Skipped { sequence }));
+    assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 5)]);
+}
+
+#[test]
+fn skipping_a_timer_keeps_the_other_timers() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    drop(bank.send_batch(&[Remind(1, 1), Remind(POISON_TIMER, 1), Remind(999, 1)]).expect("sent"));
+    let failure = failure_of(&bank);
+    assert_eq!(failure.kind, FailureKind::Timer(POISON_TIMER));
+    bank.skip(failure.sequence.expect("a sequence")).expect("skipped");
+    until("the other timers have fired", || ledger(&bank).fired == [1, 999]);
+    assert_eq!(outputs(&bank), ["timer 1", "timer 999"]);
+}
+
+#[test]
+fn an_undecodable_input_and_an_oversized_output_stop_at_their_sequences() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    runtime.block_on(bank.request().call_encoded_async(b"{")).expect_err("it isn't a command");
+    assert!(failure_of(&bank).reason.starts_with("the input can't be decoded"));
+    bank.skip(0).expect("skipped");
+    bank.call(&Emit(4_000)).expect("it fits");
+    bank.call(&Emit(4_096)).expect_err("it doesn't fit");
+    let failure = failure_of(&bank);
+    assert!(failure.reason.contains("`max_event`"), "{failure}");
+    bank.skip(failure.sequence.expect("a sequence")).expect("skipped");
+    bank.call(&Nothing).expect("a reply");
+    assert_eq!(outputs(&bank).len(), 1);
+}
+
+#[test]
+fn a_replay_that_diverges_names_the_first_sequence_until_the_operator_accepts_it() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = bank().start(&scratch).expect("started");
+    first.call_batch(&[Add(1, 1), Add(1, 1), Add(2, 1), Add(2, 1)]).expect("replies");
+    wait_for_hashes(&first);
+    crash(first);
+
+    let other = || bank_of(Build { favours: Some(2), ..Build::default() });
+    let failure = refused(other().skip(2).start(&scratch));
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(2)));
+    crash(bank().start(&scratch).expect("the original build agrees with the log"));
+    for builder in [other().accept_divergence(2), other()] {
+        let bank = builder.start(&scratch).expect("recovered");
+        assert_eq!((ledger(&bank).balances[&2], outputs(&bank).len()), (4, 4));
+        crash(bank);
+    }
+}

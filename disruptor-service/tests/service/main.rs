@@ -1,0 +1,9 @@
+//! Services in one process.
+
+mod bank;
+mod calls;
+mod context;
+mod effects;
+mod failures;
+mod recovery;
+mod standby;

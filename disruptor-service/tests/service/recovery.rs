@@ -1,0 +1,214 @@
+//! Snapshots, retention and restarts.
+
+use std::fs;
+use std::time::Duration;
+
+use disruptor_service::{BoxError, Error, FailureKind, Retention, State, disruptor};
+use testkit::until;
+
+use crate::bank::Command::Add;
+use crate::bank::*;
+
+fn add(bank: &BankService, calls: usize) {
+    bank.call_batch(&vec![Add(1, 1); calls]).expect("replies");
+}
+
+fn kind(started: Result<impl std::fmt::Debug, Error>) -> FailureKind {
+    match started {
+        Err(Error::Failed(failure)) => failure.kind,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_start_loads_the_last_snapshot_and_replays_the_rest() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = bank().start(&scratch).expect("started");
+    assert!(matches!(bank().start(&scratch), Err(Error::Stream(_))), "the directory is locked");
+    add(&first, 100);
+    let snapshot = first.snapshot().expect("written");
+    add(&first, 20);
+    crash(first);
+
+    let second = bank().start(&scratch).expect("recovered");
+    assert_eq!((ledger(&second).balances[&1], ledger(&second).applied), (120, 20));
+    assert_eq!(second.status().recovery_from, snapshot.next);
+    drop(second);
+    let third = bank().start(&scratch).expect("recovered");
+    assert_eq!((ledger(&third).balances[&1], ledger(&third).applied), (120, 0), "a stop writes a snapshot");
+    assert!(outputs(&third).into_iter().eq((1..=120).map(|balance| format!("1={balance}"))));
+}
+
+#[test]
+fn snapshots_are_taken_by_count_and_by_time() {
+    for builder in [bank().snapshot_every(10), bank().snapshot_interval(Duration::from_millis(1))] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let bank = builder.start(&scratch).expect("started");
+        for round in 1..=2 {
+            add(&bank, 10);
+            until("a snapshot is written", || bank.status().snapshots >= round);
+        }
+    }
+}
+
+#[test]
+fn a_damaged_snapshot_is_reported_and_replaced_by_a_replay() {
+    for (damaged, replayed) in [(&[1][..], 10), (&[0, 1][..], 20)] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let first = bank().start(&scratch).expect("started");
+        for _ in 0..2 {
+            add(&first, 10);
+            first.snapshot().expect("written");
+        }
+        crash(first);
+        damage_snapshots(scratch.path(), damaged);
+        let second = bank().start(&scratch).expect("recovered");
+        assert_eq!((ledger(&second).balances[&1], ledger(&second).applied), (20, replayed));
+        assert!(second.status().snapshot_problem.expect("a problem").contains("damaged"));
+        assert_eq!(outputs(&second).len(), 20);
+    }
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_saved_or_loaded_loses_nothing() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = bank_of(Build { cannot_save: true, ..Build::default() }).start(&scratch).expect("started");
+    add(&first, 5);
+    let error = first.snapshot().expect_err("it panics").to_string();
+    assert_eq!(error, "stage `business` can't save its state: panicked: out of ink");
+    add(&first, 5);
+    drop(first);
+    drop(bank().start(&scratch).expect("recovered"));
+
+    let newer = || bank_of(Build { cannot_load: true, ..Build::default() });
+    assert_eq!(kind(newer().start(&scratch)), FailureKind::Snapshot);
+    assert_eq!(ledger(&newer().ignore_snapshots().start(&scratch).expect("replayed")).balances[&1], 10);
+}
+
+#[test]
+fn retention_follows_the_snapshots_and_keeps_recent_ids() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let small = || options().keep(Retention::Size(1)).id_window(300);
+    let bank = || bank().log(small()).outputs(small());
+    let first = bank().start(&scratch).expect("started");
+    let oldest = |bank: &BankService| bank.log().expect("attached").first_sequence().expect("readable");
+    (0..10).for_each(|_| add(&first, 250));
+    assert_eq!(oldest(&first), 0, "there is no snapshot");
+    let mut calls = 2_500;
+    while oldest(&first) == 0 {
+        add(&first, 250);
+        first.snapshot().expect("written");
+        calls += 250;
+    }
+    let answer = first.request().id("recent").call(&Add(1, 1));
+    (0..3).for_each(|_| drop(first.snapshot().expect("written")));
+    drop(first);
+
+    let second = bank().start(&scratch).expect("recovered");
+    assert_eq!(second.request().id("recent").call(&Add(1, 1)), answer);
+    assert_eq!(ledger(&second).balances[&1], calls + 1);
+    drop(second);
+    assert_eq!(kind(bank().ignore_snapshots().start(&scratch)), FailureKind::Snapshot);
+
+    fs::remove_dir_all(scratch.path().join("outputs")).expect("removed");
+    let third = bank().start(&scratch).expect("recovered");
+    add(&third, 1);
+    assert_eq!(outputs(&third).pop(), Some(format!("1={}", calls + 2)));
+    assert_eq!(third.outputs().expect("attached").committed(), calls + 2, "outputs keep their sequences");
+    crash(third);
+    damage_snapshots(scratch.path(), &[0, 1]);
+    assert_eq!(kind(bank().start(&scratch)), FailureKind::Snapshot);
+}
+
+#[test]
+fn outputs_that_are_missing_are_computed_again() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    add(&bank().start(&scratch).expect("started"), 3);
+    fs::remove_dir_all(scratch.path().join("outputs")).expect("removed");
+    assert_eq!(outputs(&bank().start(&scratch).expect("recovered")), ["1=1", "1=2", "1=3"]);
+}
+
+/// The sum of the inputs. `N` only makes the types differ.
+#[derive(Clone, Default)]
+struct Sum<const N: usize>(u64);
+
+impl<const N: usize> State for Sum<N> {
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend(self.0.to_le_bytes());
+        Ok(())
+    }
+
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        self.0 = u64::from_le_bytes(bytes.try_into()?);
+        Ok(())
+    }
+}
+
+impl<const N: usize> Sum<N> {
+    fn add(&mut self, input: &u64) {
+        self.0 += input;
+    }
+
+    fn reply(&mut self, input: &u64, reply: &mut u64) {
+        self.0 += input;
+        *reply = self.0;
+    }
+}
+
+type Total = Sum<0>;
+type Beside = Sum<1>;
+type Sharded = Sum<2>;
+
+#[derive(Default)]
+struct Number {
+    input: u64,
+    reply: u64,
+}
+
+disruptor! {
+    struct One;
+    event: Number;
+    input: input: u64;
+    reply: reply: u64;
+    total(&input, &mut reply) { state: Total } = Total::reply;
+    < journal -> total >
+}
+
+disruptor! {
+    struct Three;
+    event: Number;
+    ring: 32;
+    input: input: u64;
+    reply: reply: u64;
+    total(&input, &mut reply) { state: Total } = Total::reply;
+    beside(&input) { state: Beside } = Beside::add;
+    sharded(&input) { state: Sharded, shard: &input } = Sharded::add;
+    < journal -> (total, beside, [sharded; 3]) >
+}
+
+#[test]
+fn all_stages_share_one_snapshot_and_a_new_stage_must_be_announced() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let one = One { total: Sum(0) }.service().log(options()).outputs(options());
+    one.start(&scratch).expect("started").call(&1_000_000).expect("a reply");
+    let three = || {
+        let stages = Three { total: Sum(0), beside: Sum(0), sharded: Sum(0) };
+        stages.service().log(options()).outputs(options()).snapshot_every(50)
+    };
+    assert_eq!(kind(three().start(&scratch)), FailureKind::Snapshot);
+    for round in 1..=5 {
+        let service = three().new_stage("beside").new_stage("sharded").start(&scratch).expect("recovered");
+        let pending: Vec<_> = (1..=200).map(|input| service.send(&input).expect("sent")).collect();
+        assert!(pending.into_iter().all(|pending| pending.wait().is_ok()));
+        until("a snapshot is written", || service.status().snapshots > 0);
+        let workers = service.query_workers(|sum: &Sharded| sum.0).expect("answers").value;
+        assert!(workers.len() == 3 && workers.iter().all(|sum| *sum > 0), "{workers:?}");
+        let sums = [
+            service.query(|sum: &Total| sum.0 - 1_000_000).expect("an answer").value,
+            service.query(|sum: &Beside| sum.0).expect("an answer").value,
+            workers.iter().sum(),
+        ];
+        assert_eq!(sums, [round * 20_100; 3]);
+        service.detach();
+    }
+}

@@ -1,0 +1,99 @@
+//! A standby, whose log the test copies from the leader.
+
+use std::path::Path;
+
+use disruptor_engine::replica::{Batch, Replica, Source};
+use disruptor_service::{CallError, FailureKind, Phase, Stream};
+use testkit::{LONG, until};
+
+use crate::bank::Command::{Add, Nothing};
+use crate::bank::*;
+
+struct Standby {
+    bank: BankService,
+    log: Stream,
+    source: Source,
+    replica: Replica,
+}
+
+impl Standby {
+    fn of(leader: &BankService, builder: BankBuilder, directory: &Path) -> Self {
+        let log = options().standby().open(directory.join("log")).expect("opened");
+        let bank = builder.detached();
+        bank.attach(log.clone(), options().open(directory.join("outputs")).expect("opened")).expect("attached");
+        bank.wait_until_recovered(LONG).expect("recovered");
+        let source = Source::new(&leader.log().expect("attached"), "replicate").expect("a source");
+        Self { replica: Replica::new(&log).expect("a replica"), bank, log, source }
+    }
+
+    fn copy_entries(&mut self) {
+        let mut batch = Batch::default();
+        self.source.read(&mut batch, usize::MAX).expect("readable");
+        self.replica.append(&batch).expect("appended");
+        self.replica.wait(batch.end()).expect("synced");
+    }
+
+    fn copy_positions(&mut self) {
+        for progress in self.source.progress(self.replica.synced(), usize::MAX) {
+            self.replica.apply(&progress).expect("applied");
+        }
+    }
+}
+
+#[test]
+fn a_standby_takes_over_without_a_replay_and_runs_the_effects_that_the_leader_did_not_report() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (on_leader, on_standby) = (Notified::default(), Notified::default());
+    let leader = notifying(&on_leader).start(scratch.path().join("a")).expect("started");
+    let mut standby = Standby::of(&leader, notifying(&on_standby), &scratch.path().join("b"));
+    leader.call_batch(&vec![Add(1, 1); 200]).expect("replies");
+    let position = || leader.log().expect("attached").position("effect-notify", 0).expect("a position").get();
+    until("the leader's effect has run", || position() >= 200);
+    standby.copy_entries();
+    standby.copy_positions();
+    let last = leader.request().id("last").call(&Add(1, 1)).expect("a reply");
+    standby.copy_entries();
+
+    let Standby { bank, log, source, replica } = standby;
+    let seen = bank.request().after(last.sequence).query(|ledger: &Ledger| ledger.balances[&1]).expect("an answer");
+    assert!(seen.value == 201 && seen.sequence >= last.sequence);
+    assert_eq!((bank.status().phase, bank.call(&Nothing)), (Phase::Standby, Err(CallError::NotLeader)));
+    assert_eq!(*on_standby.lock().expect("not poisoned"), []);
+
+    drop((source, replica));
+    log.lead();
+    bank.lead();
+    assert_eq!(bank.request().id("last").call(&Add(1, 1)).as_ref(), Ok(&last));
+    assert_eq!((bank.status().recoveries, outputs(&bank)), (1, outputs(&leader)));
+    bank.stop().expect("no failure");
+    assert_eq!(*on_standby.lock().expect("not poisoned"), [last.sequence]);
+}
+
+#[test]
+fn a_standby_with_different_results_stops_at_the_first_difference() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let leader = bank().start(scratch.path().join("a")).expect("started");
+    let other = bank_of(Build { favours: Some(2), ..Build::default() });
+    let mut standby = Standby::of(&leader, other, &scratch.path().join("b"));
+    leader.call_batch(&[Add(1, 1), Add(2, 1), Add(1, 1)]).expect("replies");
+    wait_for_hashes(&leader);
+    standby.copy_entries();
+    until("the standby has failed", || standby.bank.status().phase == Phase::Failed);
+    let failure = standby.bank.status().failure.expect("a failure");
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(1)));
+}
+
+#[test]
+fn a_standby_with_a_different_state_is_found_by_the_hash_of_a_snapshot() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let leader = bank().start(scratch.path().join("a")).expect("started");
+    let business = Ledger { fired: vec![7], ..Ledger::default() };
+    let other = Bank { business, notify: |_: &Reply, _: i64| {} }.service();
+    let mut standby = Standby::of(&leader, other, &scratch.path().join("b"));
+    let snapshot = leader.snapshot().expect("written");
+    leader.call(&Nothing).expect("a reply");
+    standby.copy_entries();
+    until("the standby has failed", || standby.bank.status().phase == Phase::Failed);
+    let failure = standby.bank.status().failure.expect("a failure");
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(snapshot.next - 1)));
+}
