@@ -43,7 +43,11 @@ fn start(directory: &Path, notify: impl Fn(Sequence) + Clone + Send + 'static) -
         notify(sequence);
         Ok(())
     });
-    builder.log(options().keep(Retention::Size(1)).id_window(200)).snapshot_every(10).start(directory).expect("started")
+    builder
+        .log(options().keep(Retention::Size(1)).id_window(200))
+        .snapshot_every(10)
+        .start(directory)
+        .expect("started")
 }
 
 /// Makes or retries every call, and compares the service with the model. Returns the answers.
@@ -92,7 +96,9 @@ fn check(run: &Run) -> Result<(), String> {
         let numbers: Vec<Sequence> = told.split(' ').filter_map(|word| word.parse().ok()).collect();
         match numbers[..] {
             [number, sequence] if answers[number as usize].sequence != sequence => {
-                return Err(format!("call {number} was answered with sequence {sequence}, and then applied again"));
+                return Err(format!(
+                    "call {number} was answered with sequence {sequence}, and then applied again"
+                ));
             }
             [sequence] => drop(effects.insert(sequence)),
             _ => {}

@@ -22,7 +22,8 @@ fn threads_get_the_replies_to_their_own_calls() {
                 let bank = &bank;
                 scope.spawn(move || {
                     // More calls than the log's ring holds, so that senders have to wait.
-                    let pending: Vec<_> = (0..600).map(|_| bank.send(&Add(account, 1)).expect("sent")).collect();
+                    let pending: Vec<_> =
+                        (0..600).map(|_| bank.send(&Add(account, 1)).expect("sent")).collect();
                     let replies = pending.into_iter().map(|it| it.wait().expect("a reply").value.0[0]);
                     assert!(replies.eq(1..=600));
                     let batch = bank.call_batch(&vec![Add(account, 1); 200]).expect("replies");
@@ -30,7 +31,8 @@ fn threads_get_the_replies_to_their_own_calls() {
                     let answer = bank.call(&Add(account, 1)).expect("a reply");
                     assert!(answer.sequence >= batch.sequence + 200);
                     assert!(answer.sequence < bank.log().expect("attached").committed(), "it is durable");
-                    let seen = bank.query(move |ledger: &Ledger| ledger.balances[&account]).expect("an answer");
+                    let seen =
+                        bank.query(move |ledger: &Ledger| ledger.balances[&account]).expect("an answer");
                     assert!(seen.value == 801 && seen.sequence >= answer.sequence);
                 });
             }
@@ -94,7 +96,8 @@ fn a_deadline_ends_the_wait_and_says_whether_the_call_may_be_applied() {
         let bank = bank().start(&scratch).expect("started");
         let (blocks, other) = (Arc::new(Barrier::new(2)), bank.clone());
         let barrier = Arc::clone(&blocks);
-        let query = thread::spawn(move || other.query(move |_: &Ledger| (barrier.wait(), barrier.wait())).map(drop));
+        let query =
+            thread::spawn(move || other.query(move |_: &Ledger| (barrier.wait(), barrier.wait())).map(drop));
         blocks.wait();
         let soon = || bank.request().timeout(Duration::from_millis(5));
         let late = soon().id("late").call(&Add(1, 1)).expect_err("the stage is blocked");
@@ -132,7 +135,8 @@ fn stop_answers_the_calls_in_flight_and_rejects_later_ones() {
         let scratch = tempfile::tempdir().expect("a directory");
         let (release, released) = channel::<()>();
         let released = Arc::new(Mutex::new(released));
-        let notify = move |_: &Reply, _| Ok(released.lock().expect("not poisoned").recv().unwrap_or_default());
+        let notify =
+            move |_: &Reply, _| Ok(released.lock().expect("not poisoned").recv().unwrap_or_default());
         let bank = bank_with(Build::default(), notify).start(&scratch).expect("started");
         let pending: Vec<_> = (0..200).map(|_| bank.send(&Add(1, 1)).expect("sent")).collect();
         drop(release);

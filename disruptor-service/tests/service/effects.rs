@@ -19,7 +19,8 @@ fn a_replay_does_not_repeat_effects() {
     let mut expected = Vec::new();
     for round in 0..4 {
         let builder = notifying(&notified);
-        let bank = if round == 3 { builder.ignore_snapshots() } else { builder }.start(&scratch).expect("started");
+        let bank =
+            if round == 3 { builder.ignore_snapshots() } else { builder }.start(&scratch).expect("started");
         let first = bank.call_batch(&vec![Add(1, 1); 100]).expect("replies").sequence;
         expected.extend(first..first + 100);
         until("the effect has run", || seen(&notified).last() == expected.last());

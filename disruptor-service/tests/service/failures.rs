@@ -23,7 +23,10 @@ fn poisoned() -> tempfile::TempDir {
     let scratch = tempfile::tempdir().expect("a directory");
     let bank = bank().start(&scratch).expect("started");
     let interrupted = bank.call_batch(&[Add(1, 5), Poison, Add(1, 6)]).expect_err("it panics");
-    assert!(interrupted.may_be_applied() && interrupted.to_string().contains("at sequence 1"), "{interrupted}");
+    assert!(
+        interrupted.may_be_applied() && interrupted.to_string().contains("at sequence 1"),
+        "{interrupted}"
+    );
     let failure = failure_of(&bank);
     assert_eq!(
         failure.to_string(),

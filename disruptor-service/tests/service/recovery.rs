@@ -101,7 +101,7 @@ fn retention_follows_the_snapshots_and_keeps_recent_ids() {
         calls += 250;
     }
     let answer = first.request().id("recent").call(&Add(1, 1));
-    (0..3).for_each(|_| drop(first.snapshot().expect("written")));
+    (0..3).for_each(|_| _ = first.snapshot().expect("written"));
     drop(first);
 
     let second = bank().start(&scratch).expect("recovered");

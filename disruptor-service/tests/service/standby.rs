@@ -20,7 +20,8 @@ impl Standby {
     fn of(leader: &BankService, builder: BankBuilder, directory: &Path) -> Self {
         let log = options().standby().open(directory.join("log")).expect("opened");
         let bank = builder.detached();
-        bank.attach(log.clone(), options().open(directory.join("outputs")).expect("opened")).expect("attached");
+        bank.attach(log.clone(), options().open(directory.join("outputs")).expect("opened"))
+            .expect("attached");
         bank.wait_until_recovered(LONG).expect("recovered");
         let source = Source::new(&leader.log().expect("attached"), "replicate").expect("a source");
         Self { replica: Replica::new(&log).expect("a replica"), bank, log, source }
@@ -55,10 +56,11 @@ fn a_standby_takes_over_without_a_replay_and_runs_the_effects_that_the_leader_di
     standby.copy_entries();
 
     let Standby { bank, log, source, replica } = standby;
-    let seen = bank.request().after(last.sequence).query(|ledger: &Ledger| ledger.balances[&1]).expect("an answer");
+    let seen =
+        bank.request().after(last.sequence).query(|ledger: &Ledger| ledger.balances[&1]).expect("an answer");
     assert!(seen.value == 201 && seen.sequence >= last.sequence);
     assert_eq!((bank.status().phase, bank.call(&Nothing)), (Phase::Standby, Err(CallError::NotLeader)));
-    assert_eq!(*on_standby.lock().expect("not poisoned"), []);
+    assert!(on_standby.lock().expect("not poisoned").is_empty());
 
     drop((source, replica));
     log.lead();
