@@ -17,8 +17,9 @@ step_lint() {
   mapfile -t scripts < <(git grep --untracked -lE '^(#!.*(bash|/sh)|# shellcheck shell=bash)$' -- \
     .ci ci packaging "${older[@]/#/:!ci/}")
   shellcheck --external-sources "${scripts[@]}"
-  ruff check --no-cache ci
-  ruff format --no-cache --check ci
+  ruff check --no-cache ci ci/soak
+  ruff format --no-cache --check ci ci/soak
+  mypy --strict --cache-dir "${target:?}/mypy" ci/soak
   mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises ci/reference.py \
     ci/tutorial.py
   python3 -m unittest discover --start-directory ci/promises

@@ -20,6 +20,12 @@ const CONTAINERS: [(&[u8], &str); 9] = [
     (b"\xd0\xcf\x11\xe0", "xls"),
 ];
 
+/// The memory of a decompressor, besides the window of zstd.
+const STATE_BYTES: usize = 512 << 10;
+
+/// The window that is assumed if a zstd frame's header straddles two reads. Levels up to 19 use no more.
+const USUAL_WINDOW_BYTES: u64 = 8 << 20;
+
 /// Returns the name of the container whose magic number begins these bytes.
 #[inline]
 pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
@@ -42,7 +48,19 @@ pub struct Decompressed<'a> {
 ///
 /// # Errors
 /// Returns the error of the first read, or [`io::ErrorKind::Unsupported`] for any other compression format.
-pub fn decompress<'a>(mut source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
+pub fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
+    decompress_with(source, |_| Ok(()))
+}
+
+/// Like [`decompress`], but calls `reserve` with the number of bytes that the decompressor is about to need.
+/// That is up to 256 MiB for zstd, and can change with each frame. The reader drops `reserve` with its buffers.
+///
+/// # Errors
+/// Fails like [`decompress`]. An error from `reserve` is returned by this function or by a later read.
+pub fn decompress_with<'a>(
+    mut source: impl Read + Send + 'a,
+    reserve: impl FnMut(usize) -> io::Result<()> + Send + 'a,
+) -> io::Result<Decompressed<'a>> {
     let mut head = Vec::new();
     let could_be =
         |head: &[u8]| CONTAINERS.iter().any(|(magic, _)| magic.len() > head.len() && magic.starts_with(head));
@@ -52,10 +70,10 @@ pub fn decompress<'a>(mut source: impl Read + Send + 'a) -> io::Result<Decompres
     let whole = Cursor::new(head).chain(source);
     let reader: Box<dyn Read + Send> = match container {
         None => Box::new(whole),
-        Some("gzip") => Box::new(MultiGzDecoder::new(BufReader::new(whole))),
+        Some("gzip") => Box::new(Gzip { decoder: MultiGzDecoder::new(BufReader::new(whole)), reserve }),
         Some("zstd") => {
             let (source, decoder) = (BufReader::new(whole), FrameDecoder::new());
-            Box::new(Zstd { source, decoder, is_in_frame: false })
+            Box::new(Zstd { source, decoder, is_in_frame: false, reserve })
         }
         Some(name) => {
             let text = format!("this is {name} data; only plain text, gzip and zstd can be read");
@@ -65,19 +83,48 @@ pub fn decompress<'a>(mut source: impl Read + Send + 'a) -> io::Result<Decompres
     Ok(Decompressed { reader, is_compressed: container.is_some() })
 }
 
+struct Gzip<R, F> {
+    decoder: MultiGzDecoder<R>,
+    reserve: F,
+}
+
+impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Gzip<R, F> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        (self.reserve)(STATE_BYTES)?;
+        self.decoder.read(into)
+    }
+}
+
+/// Returns the window size from the header of a zstd frame (RFC 8878, section 3.1.1.1), or `None` if the
+/// window is the frame's whole content.
+fn window_bytes(head: &[u8]) -> Option<u64> {
+    let [_, _, _, _, descriptor, window, ..] = *head else { return Some(USUAL_WINDOW_BYTES) };
+    let base = 1_u64 << (10 + (window >> 3));
+    (descriptor & 0x20 == 0).then_some(base + base / 8 * u64::from(window & 7))
+}
+
 /// Reads all frames of a file. The library's own reader stops after the first.
-struct Zstd<R> {
+struct Zstd<R, F> {
+    reserve: F,
     source: BufReader<R>,
     decoder: FrameDecoder,
     is_in_frame: bool,
 }
 
-impl<R: Read> Zstd<R> {
+impl<R: Read, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
     /// Begins the next frame. Returns false at the end.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
+            let window = window_bytes(self.source.buffer());
             match self.decoder.init(&mut self.source) {
-                Ok(()) => return Ok(true),
+                Ok(()) => {
+                    // The content's size is 0 if the header doesn't state it.
+                    let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);
+                    let window = window.into_iter().chain(content).min().unwrap_or(0);
+                    // The library's buffer doubles as it grows, and must be larger than the window.
+                    (self.reserve)(usize::try_from(2 * window).unwrap_or(usize::MAX / 2) + STATE_BYTES)?;
+                    return Ok(true);
+                }
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
                     length,
                     ..
@@ -91,7 +138,7 @@ impl<R: Read> Zstd<R> {
     }
 }
 
-impl<R: Read> Read for Zstd<R> {
+impl<R: Read, F: FnMut(usize) -> io::Result<()>> Read for Zstd<R, F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
             if !self.is_in_frame && !self.begin()? {
@@ -125,6 +172,16 @@ mod tests {
         let mut found = decompress(Cursor::new(compressed.to_vec()))?;
         found.reader.read_to_string(&mut text)?;
         Ok((text, found.is_compressed))
+    }
+
+    #[test]
+    fn a_zstd_window_is_reserved_before_it_is_filled() {
+        // A frame with a window of 64 MiB, and one raw block of one byte.
+        let frame = b"\x28\xb5\x2f\xfd\x00\x80\x09\0\0a";
+        assert_eq!(read(frame).expect("readable").0, "a");
+        let refuse = |bytes: usize| Err(io::Error::other(format!("{} MiB", bytes >> 20)));
+        let mut found = decompress_with(&frame[..], refuse).expect("zstd");
+        assert_eq!(found.reader.read(&mut [0]).expect_err("refused").to_string(), "128 MiB");
     }
 
     #[test]

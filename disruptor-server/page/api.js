@@ -193,7 +193,12 @@ async function read(path) {
   return (await request(path, { signal: AbortSignal.timeout(10_000) })).json();
 }
 
-/** @returns {Promise<{alerts: Alert[], pipelines: PipelineStatus[]}>} */
+/**
+ * The server's memory budget, in bytes.
+ * @typedef {{limit: number, used: Record<string, number>, waiting: number, resident?: number}} Memory
+ */
+
+/** @returns {Promise<{alerts: Alert[], pipelines: PipelineStatus[], memory: Memory}>} */
 export const readOverview = () => read("/api/v1/overview");
 
 /** Whether the server belongs to a cluster. That is decided when it starts. */

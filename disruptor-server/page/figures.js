@@ -18,6 +18,14 @@ export function count(number) {
 }
 
 /**
+ * Formats a number of bytes in MiB or GiB.
+ * @param {number} bytes
+ */
+export function size(bytes) {
+  return bytes < 2 ** 30 ? `${whole.format(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`;
+}
+
+/**
  * Writes a time in the unit that suits it.
  * @param {number | null | undefined} seconds
  */

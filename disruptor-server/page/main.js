@@ -16,6 +16,7 @@ import { pipeline } from "./pipeline.js";
  * @property {Alert[]} alerts
  * @property {Rates} rates
  * @property {Cluster | undefined} cluster
+ * @property {import("./api.js").Memory} memory
  *
  * A part of the page with its own URL.
  * @typedef {object} View
@@ -68,7 +69,7 @@ function show() {
 async function refresh() {
   clearTimeout(timer);
   try {
-    const [{ alerts, pipelines }, cluster] = await Promise.all([readOverview(), readCluster()]);
+    const [{ alerts, pipelines, memory }, cluster] = await Promise.all([readOverview(), readCluster()]);
     // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
     const open = pipelines.filter(({ state, events }) => state !== "unavailable" || events > 0);
     for (const { name, events, stages } of open) {
@@ -77,7 +78,7 @@ async function refresh() {
         rates.next(`${name}/${stage.name}`, stage.position);
       }
     }
-    state = { pipelines, alerts, rates, cluster };
+    state = { pipelines, alerts, rates, cluster, memory };
     show();
     answered = Date.now();
     offline.hidden = true;

@@ -4,9 +4,9 @@ import { label } from "./alerts.js";
 import { readHistory, request } from "./api.js";
 import { makeSparkline } from "./chart.js";
 import { act, find, make, setText } from "./dom.js";
-import { count } from "./figures.js";
+import { count, size } from "./figures.js";
 
-/** @import { Alert, PipelineStatus } from "./api.js" */
+/** @import { Alert, Memory, PipelineStatus } from "./api.js" */
 /** @import { State, View } from "./main.js" */
 /** @typedef {{name: string, state: number, rate: number, waiting: number}} Order */
 /** @typedef {ReturnType<typeof makeSparkline>} Sparkline */
@@ -119,8 +119,22 @@ function updateRow({ name, source, service, state, stages }, alerts, rate, leade
   shown.order = { name, state: alert ? severity[alert.level] : 0, rate: rate ?? 0, waiting: worst.waiting };
 }
 
+/** @param {Memory} memory */
+function updateMemory({ limit, used, waiting, resident }) {
+  const parts = Object.entries(used).sort(([, a], [, b]) => b - a);
+  const total = parts.reduce((sum, [, bytes]) => sum + bytes, 0);
+  find("memory-meter", HTMLMeterElement).value = total / limit;
+  const queue = waiting > 0 ? `, ${count(waiting)} waiting for memory` : "";
+  setText(find("memory-total", HTMLElement), `${size(total)} of ${size(limit)}${queue}`);
+  const largest = parts.filter(([, bytes]) => bytes >= 2 ** 20).slice(0, 4);
+  const details = largest.map(([name, bytes]) => `${name.replace("_", " ")} ${size(bytes)}`);
+  const process = resident === undefined ? [] : [`whole process ${size(resident)}`];
+  setText(find("memory-parts", HTMLElement), [...details, ...process].join(", "));
+}
+
 /** @param {State} state */
-function update({ pipelines, alerts, rates, cluster }) {
+function update({ pipelines, alerts, rates, cluster, memory }) {
+  updateMemory(memory);
   const names = new Set(pipelines.map(({ name }) => name));
   for (const [name, { row }] of rows) {
     if (!names.has(name)) {

@@ -10,6 +10,7 @@
 
 mod feed;
 mod file;
+mod memory;
 mod reading;
 mod sources;
 mod stdin;
@@ -115,7 +116,9 @@ impl Inputs {
         let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
         let context = Context { name, directory, stream, is_replicated: *is_replicated, sources };
         let (run, ended) = (kind(input).build(&context, feed), Arc::clone(&progress));
+        let account = stream.memory().clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            memory::enter(account, Arc::clone(&ended));
             run();
             ended.finish();
         });

@@ -4,6 +4,7 @@ use disruptor_api::{self as api, Form, Problem};
 use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Format, Options};
 
 use super::feed::{Feed, Outcome, Stop};
+use super::memory::Buffers;
 
 /// How much is read at a time.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
@@ -77,15 +78,33 @@ pub(super) struct Reading {
     pub(super) checksum: u32,
     /// Events with a lower index were published in an earlier pass, and are skipped.
     pub(super) published: u64,
+    buffers: Buffers,
 }
 
 impl Reading {
     pub(super) fn new(name: String, decoder: Decoder, skips_errors: bool) -> Self {
-        Self { name, decoder, skips_errors, id: None, events: 0, checksum: 0, published: 0 }
+        Self {
+            name,
+            decoder,
+            skips_errors,
+            id: None,
+            events: 0,
+            checksum: 0,
+            published: 0,
+            buffers: Buffers::default(),
+        }
     }
 
     /// Publishes the events that are complete.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
+        // The text is copied once for the journal, and its buffer may be half empty.
+        self.buffers.resize(3 * self.decoder.buffered_bytes());
+        let published = self.publish_complete(feed);
+        self.buffers.resize(2 * self.decoder.buffered_bytes());
+        published
+    }
+
+    fn publish_complete(&mut self, feed: &mut Feed) -> Result<(), Stop> {
         while let Some(found) = self.decoder.next() {
             let mut events = match found {
                 Ok(events) => events,

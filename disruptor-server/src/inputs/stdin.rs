@@ -35,7 +35,7 @@ impl Kind for StdinInput {
 
 fn read(mut reading: Reading, feed: &mut Feed) -> Result<(), Stop> {
     let failed = |error: io::Error| Stop::Error(format!("{NAME}: {error}"));
-    let mut input = disruptor_decode::decompress(io::stdin()).map_err(failed)?.reader;
+    let mut input = super::memory::decompress(io::stdin()).map_err(failed)?.reader;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match input.read(&mut chunk) {

@@ -5,23 +5,37 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use disruptor_api::{Code, Problem, TcpInput};
 use disruptor_decode::Decoder;
 use disruptor_engine::Sequence;
+use disruptor_engine::memory::{Account, Reservation, Use};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::json;
 use socket2::{SockRef, TcpKeepalive};
 
-use super::feed::{Feed, Outcome, Stop};
-use super::{Context, Kind, Sources, reading};
+use super::feed::{Feed, Outcome, Progress, Stop};
+use super::{Context, Kind, Sources, memory, reading};
 
 /// Lower than for files, because the server may have many connections.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
 const CHUNK_BYTES: usize = 64 << 10;
+
+/// The stack of a connection's thread.
+const STACK_BYTES: usize = 256 << 10;
+
+/// The memory of a connection whose lines are shorter than a chunk.
+const CONNECTION_BYTES: usize = STACK_BYTES + 4 * CHUNK_BYTES;
+
+/// The additional memory for a longer line. It is reserved at once, so that incomplete lines never wait for
+/// each other.
+const LONG_LINE_BYTES: usize = 3 * MAX_EVENT_BYTES;
+
+/// How long a client may take to send a long line while other connections wait for memory.
+const LONG_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often blocked threads check whether the input should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,7 +60,8 @@ impl Kind for TcpInput {
 
     fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
         let (input, address) = (self.clone(), address(self, context.sources));
-        Box::new(move || run(&input, address, &feed))
+        let account = context.stream.memory().clone();
+        Box::new(move || run(&input, address, &feed, &account))
     }
 
     fn stores_position(&self) -> bool {
@@ -74,7 +89,7 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
     Err(problem("other machines can reach it").help(help).code(Code::NotAllowed))
 }
 
-fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
+fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {
     let progress = &feed.progress;
     let listener = loop {
         let bound = match &address {
@@ -101,7 +116,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
         if !is_ready(&listener) {
             continue;
         }
-        let (stream, _) = match listener.accept() {
+        let (stream, peer) = match listener.accept() {
             Ok(connected) => connected,
             Err(error) => {
                 // Perhaps there are too many open files.
@@ -119,14 +134,22 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed) {
             progress.warn(text);
             continue;
         }
+        let account = account.clone().with_client(peer.ip());
+        let Some(reservation) = account.try_reserve(Use::Connections, CONNECTION_BYTES) else {
+            let text = "the server has no memory for another connection now: retry, or raise `server.memory`";
+            turn_away(stream, input, text);
+            progress.warn(text.to_owned());
+            continue;
+        };
         let (input, feed, connection) = (input.clone(), feed.clone(), Arc::clone(&connections));
-        let served = thread::Builder::new().name("tcp-input".to_owned()).spawn(move || {
-            let progress = feed.progress.clone();
-            if let Err(reason) = serve(stream, &input, feed) {
-                progress.warn(reason);
-            }
-            drop(connection);
-        });
+        let served =
+            thread::Builder::new().name("tcp-input".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+                let progress = feed.progress.clone();
+                if let Err(reason) = serve(stream, &input, feed, &account) {
+                    progress.warn(reason);
+                }
+                drop((connection, reservation));
+            });
         if let Err(error) = served {
             progress.warn(format!("cannot start a thread for a connection: {error}"));
         }
@@ -149,8 +172,31 @@ fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     }
 }
 
+/// The memory for a line that is longer than a chunk.
+struct LongLine {
+    reservation: Reservation,
+    since: Instant,
+}
+
+impl LongLine {
+    /// Reserves or releases the memory, depending on the length of the incomplete line. Returns false if the
+    /// client is too slow while others wait for the memory.
+    fn update(&mut self, buffered_bytes: usize, progress: &Progress) -> bool {
+        if buffered_bytes <= CHUNK_BYTES {
+            self.reservation.resize(0);
+        } else if self.reservation.bytes() == 0 {
+            // The connection isn't read meanwhile, so TCP makes the client wait.
+            memory::wait(&mut self.reservation, LONG_LINE_BYTES, Duration::MAX, progress);
+            self.since = Instant::now();
+        } else if self.since.elapsed() >= LONG_LINE_TIMEOUT {
+            return !self.reservation.account().is_contended(Use::Inputs);
+        }
+        true
+    }
+}
+
 /// Publishes the events from a connection until it closes. Returns an error if the connection failed.
-fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), String> {
+fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Account) -> Result<(), String> {
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
     let alive = TcpKeepalive::new().with_time(KEEPALIVE);
@@ -161,7 +207,14 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed) -> Result<(), 
     let mut options = reading::options(Some(input.form), &input.csv, "");
     options.max_event_bytes = MAX_EVENT_BYTES;
     let (mut decoder, mut chunk) = (Decoder::new(options), vec![0; CHUNK_BYTES]);
+    let mut line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
+        if !line.update(decoder.buffered_bytes(), &feed.progress) {
+            let text = "a long line arrives too slowly, and other connections need its memory";
+            turn_away(stream, input, text);
+            feed.progress.skip(format!("{client}: {text}"));
+            break;
+        }
         let length = match stream.read(&mut chunk) {
             Ok(length) => length,
             Err(error) if TIMEOUTS.contains(&error.kind()) => continue,

@@ -11,6 +11,7 @@ mod followers;
 mod http;
 mod idempotency;
 mod letters;
+mod memory;
 mod observe;
 mod page;
 mod paths;

@@ -6,7 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use crc32c::crc32c;
-use disruptor_decode::decompress;
+
+use crate::inputs::memory::decompress;
 use serde::{Deserialize, Serialize};
 
 /// The number of bytes at each end of a file that its fingerprint covers.

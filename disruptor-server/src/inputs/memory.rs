@@ -1,0 +1,79 @@
+//! Counts the buffers of inputs against the memory budget.
+
+use std::cell::RefCell;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use disruptor_decode::{Decompressed, decompress_with};
+use disruptor_engine::memory::{Account, Reservation, Use};
+
+use super::feed::Progress;
+
+/// How often an input that waits for memory checks whether it should stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The longest time that a file input waits for memory. The input may be waiting for its own other files, so
+/// it then continues, and the excess makes other users of the budget wait.
+const FILE_TIMEOUT: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// The input that this thread runs. A file input opens files in many places, all on its own thread.
+    static INPUT: RefCell<(Account, Arc<Progress>)> = RefCell::default();
+}
+
+/// Declares that the current thread runs an input with this account.
+pub(super) fn enter(account: Account, progress: Arc<Progress>) {
+    INPUT.set((account, progress));
+}
+
+/// Resizes a reservation, and waits for at most `timeout`. Returns false if the time has passed, or if the input
+/// should stop.
+pub(super) fn wait(
+    reservation: &mut Reservation,
+    bytes: usize,
+    timeout: Duration,
+    progress: &Progress,
+) -> bool {
+    let started = Instant::now();
+    while !reservation.resize_within(bytes, POLL_INTERVAL) {
+        if progress.is_stopped() || started.elapsed() >= timeout {
+            return false;
+        }
+    }
+    true
+}
+
+/// The memory of a file or of standard input.
+#[derive(Debug, Default)]
+pub(super) struct Buffers(Option<Reservation>);
+
+impl Buffers {
+    /// Changes the size. Call this on the input's thread.
+    pub(super) fn resize(&mut self, bytes: usize) {
+        INPUT.with_borrow(|(account, progress)| {
+            let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));
+            if !wait(reservation, bytes, FILE_TIMEOUT, progress) {
+                reservation.resize(bytes);
+            }
+        });
+    }
+}
+
+/// Decompresses a source if it is compressed. Reading fails if it would need most of the budget.
+pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
+    let max_bytes = INPUT.with_borrow(|(account, _)| account.share(Use::Inputs).saturating_mul(3));
+    let mut buffers = Buffers::default();
+    decompress_with(source, move |bytes| {
+        if bytes > max_bytes {
+            return Err(io::Error::other(format!(
+                "decompressing needs {} MiB, and the memory budget allows {} MiB; raise `server.memory`, or \
+                 compress without `--long` and `--ultra`",
+                bytes >> 20,
+                max_bytes >> 20,
+            )));
+        }
+        buffers.resize(bytes);
+        Ok(())
+    })
+}
