@@ -1,7 +1,7 @@
 //! [jq](https://jqlang.org/manual/) filters for events, with the results of jq 1.8.
 //!
 //! A filter is a pure function of its event. It has no access to a clock, the environment or other input, and
-//! its limits count steps rather than time. Applying it again therefore always gives the same result.
+//! its limits count operations rather than time. Applying it again therefore always gives the same result.
 //!
 //! ```
 //! use disruptor_filter::{Metadata, Program};
@@ -22,6 +22,7 @@ mod eval;
 mod fields;
 mod json;
 mod limits;
+mod meter;
 mod number;
 mod operators;
 mod paths;
@@ -30,5 +31,6 @@ mod syntax;
 mod tree;
 mod value;
 
-pub use program::{Error, Metadata, Program};
+pub use limits::{Allowance, StopCheck};
+pub use program::{Error, ErrorKind, Metadata, Program};
 pub use syntax::CompileError;

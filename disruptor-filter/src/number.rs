@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::fmt::Write;
 
+use crate::meter::spend;
+
 /// The number of significant digits that are used when a literal is converted to a double.
 const DOUBLE_DIGITS: usize = 17;
 
@@ -119,7 +121,7 @@ pub(crate) fn to_double(literal: &str) -> f64 {
     match small_integer(literal) {
         Some(integer) => integer as f64,
         None if literal.len() <= DOUBLE_DIGITS => literal.parse().unwrap_or(f64::NAN),
-        None => rounded(literal),
+        None => spend(literal.len()).map_or(f64::NAN, |()| rounded(literal)),
     }
 }
 
@@ -154,6 +156,9 @@ pub(crate) fn compare(left: &str, right: &str) -> Ordering {
     let is_short = |text: &str| text.len() <= 15 && !text.bytes().any(|byte| matches!(byte, b'e' | b'E'));
     if is_short(left) && is_short(right) {
         return to_double(left).partial_cmp(&to_double(right)).unwrap_or(Ordering::Equal);
+    }
+    if spend(left.len() + right.len()).is_err() {
+        return Ordering::Less;
     }
     let (left, right) = (Decimal::new(left), Decimal::new(right));
     if left.sign() != right.sign() || left.sign() == 0 {

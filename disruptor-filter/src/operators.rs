@@ -1,9 +1,9 @@
 //! Arithmetic and comparisons.
 
 use crate::json::described;
-use crate::limits::deeper;
+use crate::meter::{Charged, check_room, nested, spend, spend_scan};
 use crate::number;
-use crate::value::{Map, Str, Value};
+use crate::value::{Map, Shared, Str, Value};
 
 /// A value, or the message of an error that `try` can catch.
 pub(crate) type Outcome<'a> = Result<Value<'a>, String>;
@@ -55,16 +55,19 @@ fn doubles(left: &Value<'_>, right: &Value<'_>, what: &str) -> Result<(f64, f64)
 }
 
 pub(crate) fn add<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
+    spend(0)?;
     Ok(match (left, right) {
         (Value::Null, _) => right.clone(),
         (left, Value::Null) => left,
-        (Value::String(left), Value::String(right)) => (left.into_string() + right).into(),
+        (Value::String(left), Value::String(right)) => left.append(right)?.into(),
         (Value::Array(mut left), Value::Array(right)) => {
-            left.extend_from_slice(right);
+            left.edit(right.len())?.extend_from_slice(right);
             Value::Array(left)
         }
         (Value::Object(mut left), Value::Object(right)) => {
-            left.extend(right.iter().map(|(key, value)| (key.clone(), value.clone())));
+            for (key, value) in right.iter() {
+                left.edit(1)?.insert(key.as_key()?.clone(), value.clone());
+            }
             Value::Object(left)
         }
         (left, _) => doubles(&left, right, "be added").map(|(left, right)| left + right)?.into(),
@@ -74,7 +77,7 @@ pub(crate) fn add<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
 pub(crate) fn subtract<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     Ok(match (left, right) {
         (Value::Array(mut left), Value::Array(right)) => {
-            left.retain(|item| !right.iter().any(|other| item.equals(other)));
+            left.edit(0)?.retain(|item| spend(0).is_ok() && !right.iter().any(|other| item.equals(other)));
             Value::Array(left)
         }
         (left, _) => doubles(&left, right, "be subtracted").map(|(left, right)| left - right)?.into(),
@@ -84,7 +87,7 @@ pub(crate) fn subtract<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
 fn multiply<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     match (left, right) {
         (Value::Object(mut left), Value::Object(right)) => {
-            merge(&mut left, right);
+            merge(&mut left, right)?;
             Ok(Value::Object(left))
         }
         (left, _) => match (left.as_str().zip(right.as_f64()), right.as_str().zip(left.as_f64())) {
@@ -94,28 +97,31 @@ fn multiply<'a>(left: Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     }
 }
 
-fn merge<'a>(left: &mut Map<'a>, right: &Map<'a>) {
+fn merge<'a>(left: &mut Shared<Map<'a>>, right: &Map<'a>) -> Charged {
     for (key, new) in right {
-        match (left.entry(key.clone()).or_default(), new) {
-            (Value::Object(old), Value::Object(new)) => deeper(|| merge(old, new)),
+        match (left.edit(1)?.entry(key.as_key()?.clone()).or_default(), new) {
+            (Value::Object(old), Value::Object(new)) => nested(|| merge(old, new))??,
             (old, _) => *old = new.clone(),
         }
     }
+    Ok(())
 }
 
 fn repeat<'a>(text: &str, times: f64) -> Outcome<'a> {
     if times < 0.0 || times.is_nan() {
         return Ok(Value::Null);
     }
-    if text.len().saturating_mul(times as usize) >= i32::MAX as usize {
+    let bytes = text.len().saturating_mul(times as usize);
+    if bytes >= i32::MAX as usize {
         return Err("Repeat string result too long".to_owned());
     }
+    check_room(bytes)?;
     Ok(text.repeat(times as usize).into())
 }
 
 fn divide<'a>(left: &Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     if let (Value::String(text), Value::String(separator)) = (left, right) {
-        return Ok(split(text, separator));
+        return split(text, separator);
     }
     match doubles(left, right, "be divided")? {
         (_, 0.0) => Err(mismatch(left, right, "be divided because the divisor is zero")),
@@ -123,13 +129,14 @@ fn divide<'a>(left: &Value<'a>, right: &Value<'a>) -> Outcome<'a> {
     }
 }
 
-pub(crate) fn split<'a>(text: &Str<'a>, separator: &str) -> Value<'a> {
+pub(crate) fn split<'a>(text: &Str<'a>, separator: &str) -> Outcome<'a> {
+    spend_scan(text.len() + separator.len())?;
     if text.is_empty() || separator.is_empty() {
-        return text.char_indices().map(|(at, letter)| text.slice(at..at + letter.len_utf8())).collect();
+        return Ok(text.char_indices().map(|(at, letter)| text.slice(at..at + letter.len_utf8())).collect());
     }
     let mut start = 0;
     let ends = text.match_indices(separator).map(|(at, _)| at).chain([text.len()]);
-    ends.map(|end| text.slice(std::mem::replace(&mut start, end + separator.len())..end)).collect()
+    Ok(ends.map(|end| text.slice(std::mem::replace(&mut start, end + separator.len())..end)).collect())
 }
 
 fn remainder<'a>(left: &Value<'a>, right: &Value<'a>) -> Outcome<'a> {
@@ -145,6 +152,9 @@ fn remainder<'a>(left: &Value<'a>, right: &Value<'a>) -> Outcome<'a> {
 
 /// Negates a number. A literal keeps its digits.
 pub(crate) fn negate<'a>(value: &Value<'a>) -> Outcome<'a> {
+    if let Value::Literal(text) = value {
+        spend_scan(text.len())?;
+    }
     match value {
         Value::Double(number) => Ok((-number).into()),
         Value::Literal(text) if text.starts_with('-') || number::is_zero(text) => Ok(magnitude(text)),

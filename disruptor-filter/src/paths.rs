@@ -5,22 +5,27 @@ use std::mem;
 use std::ops::Range;
 
 use crate::json::described;
-use crate::limits::{MAX_PADDING, deeper};
+use crate::limits::MAX_PADDING;
+use crate::meter::{nested, spend, spend_bulk, spend_scan};
 use crate::operators::Outcome;
-use crate::value::{Map, Value, sorted_indices};
+use crate::value::{Map, Value, member, sorted_indices};
 
 /// Returns `target[key]`, or `None` if the key has the wrong type. [`index_error`] builds the message for
 /// that case. It is a separate function because `.[key]?` needs no message.
 #[inline]
 pub(crate) fn try_index<'a>(target: &Value<'a>, key: &Value<'a>) -> Option<Value<'a>> {
     Some(match (target, key) {
-        (Value::Object(members), Value::String(key)) => members.get(key).cloned().into(),
+        (Value::Object(members), Value::String(key)) => member(members, key).cloned().into(),
         (Value::Array(items), Value::Double(_) | Value::Literal(_)) => {
             position(key, items.len()).and_then(|at| items.get(at)).cloned().into()
         }
-        (Value::Array(items), Value::Object(slice)) => items[bounds(slice, items.len())?].to_vec().into(),
+        (Value::Array(items), Value::Object(slice)) => {
+            items[bounds(slice, items.len())?].iter().cloned().collect()
+        }
         (Value::String(text), Value::Object(slice)) => {
+            spend_bulk(text.len()).ok()?;
             let Range { start, end } = bounds(slice, text.chars().count())?;
+            spend_scan(end).ok()?;
             let offset = |letters| text.char_indices().nth(letters).map_or(text.len(), |(at, _)| at);
             text.slice(offset(start)..offset(end)).into()
         }
@@ -80,14 +85,15 @@ pub(crate) fn as_path<'v, 'a>(path: &'v Value<'a>) -> Result<&'v [Value<'a>], St
 }
 
 pub(crate) fn get<'a>(root: &Value<'a>, path: &[Value<'a>]) -> Outcome<'a> {
+    spend(path.len())?;
     path.iter().try_fold(root.clone(), |value, key| index(&value, key))
 }
 
 /// Returns the member or element with this key, if it exists.
 fn existing<'v, 'a>(target: &'v mut Value<'a>, key: &Value<'a>) -> Option<&'v mut Value<'a>> {
     match (target, key) {
-        (Value::Object(members), Value::String(key)) => members.get_mut(key),
-        (Value::Array(items), _) => position(key, items.len()).and_then(|at| items.get_mut(at)),
+        (Value::Object(members), Value::String(key)) => members.edit(0).ok()?.get_mut(key.as_key().ok()?),
+        (Value::Array(items), _) => position(key, items.len()).and_then(|at| items.edit(0).ok()?.get_mut(at)),
         _ => None,
     }
 }
@@ -104,10 +110,10 @@ pub(crate) fn set<'a>(target: &mut Value<'a>, path: &[Value<'a>], new: Value<'a>
         return Ok(());
     };
     if let Some(child) = existing(target, key) {
-        return deeper(|| set(child, rest, new));
+        return nested(|| set(child, rest, new))?;
     }
     let mut child = index(target, key)?;
-    deeper(|| set(&mut child, rest, new))?;
+    nested(|| set(&mut child, rest, new))??;
     put(target, key, child)
 }
 
@@ -117,11 +123,14 @@ fn put<'a>(target: &mut Value<'a>, key: &Value<'a>, new: Value<'a>) -> Result<()
         *target = if key.as_str().is_some() { Map::default().into() } else { Vec::new().into() };
     }
     match (target, key) {
-        (Value::Object(members), Value::String(key)) => drop(members.insert(key.clone(), new)),
+        (Value::Object(members), Value::String(key)) => {
+            drop(members.edit(1)?.insert(key.as_key()?.clone(), new))
+        }
         (Value::Array(items), Value::Object(slice)) => {
             let range = bounds(slice, items.len()).ok_or(BAD_SLICE)?;
             let new = new.as_array().ok_or("A slice of an array can only be assigned another array")?;
-            items.splice(range, new.iter().cloned());
+            spend(items.len() - range.start + new.len())?;
+            items.edit(new.len().saturating_sub(range.len()))?.splice(range, new.iter().cloned());
         }
         (Value::Array(items), Value::Double(_) | Value::Literal(_)) => {
             if key.as_f64().is_some_and(f64::is_nan) {
@@ -131,8 +140,9 @@ fn put<'a>(target: &mut Value<'a>, key: &Value<'a>, new: Value<'a>) -> Result<()
             if at > items.len() + MAX_PADDING {
                 return Err("Array index too large".to_owned());
             }
-            let length = items.len().max(at + 1);
-            items.resize(length, Value::Null);
+            let added = (at + 1).saturating_sub(items.len());
+            let items = items.edit(added)?;
+            items.resize(items.len() + added, Value::Null);
             items[at] = new;
         }
         (Value::String(_), _) => return Err("Cannot update string slices".to_owned()),
@@ -154,6 +164,8 @@ pub(crate) fn delete<'a>(mut root: Value<'a>, paths: &[Value<'a>]) -> Outcome<'a
         paths[at].as_array().ok_or_else(wrong)
     };
     let paths = sorted_indices(paths).into_iter().map(path).collect::<Result<Vec<_>, _>>()?;
+    // After a failed charge, the paths aren't sorted.
+    spend(0)?;
     match paths.first() {
         None => {}
         Some([]) => root = Value::Null,
@@ -173,15 +185,15 @@ fn delete_below<'a>(target: &mut Value<'a>, paths: &[&[Value<'a>]], depth: usize
         }
         let mut child = existing(target, key).map(mem::take).map_or_else(|| index(target, key), Ok)?;
         if !child.is_null() {
-            deeper(|| delete_below(&mut child, group, depth + 1))?;
+            nested(|| delete_below(&mut child, group, depth + 1))??;
             put(target, key, child)?;
         }
     }
     match target {
         _ if doomed.is_empty() => Ok(()),
         Value::Null => Ok(()),
-        Value::Object(members) => delete_members(members, &doomed),
-        Value::Array(items) => delete_elements(items, &doomed),
+        Value::Object(members) => delete_members(members.edit(0)?, &doomed),
+        Value::Array(items) => delete_elements(items.edit(0)?, &doomed),
         _ => Err(format!("Cannot delete fields from {}", target.type_name())),
     }
 }
@@ -190,6 +202,9 @@ fn delete_members<'a>(members: &mut Map<'a>, keys: &[&Value<'a>]) -> Result<(), 
     if let Some(key) = keys.iter().find(|key| key.as_str().is_none()) {
         return Err(format!("Cannot delete {} field of object", key.type_name()));
     }
+    // Each key may be compared with every member's name.
+    let longest = keys.iter().filter_map(|key| key.as_str()).map(|key| key.len()).max().unwrap_or(0);
+    spend_scan(members.len().saturating_mul(4 + longest / 8))?;
     match keys {
         [Value::String(key)] => drop(members.shift_remove(key)),
         _ => members.retain(|name, _| {
@@ -200,10 +215,14 @@ fn delete_members<'a>(members: &mut Map<'a>, keys: &[&Value<'a>]) -> Result<(), 
 }
 
 fn delete_elements<'a>(items: &mut Vec<Value<'a>>, keys: &[&Value<'a>]) -> Result<(), String> {
+    spend(items.len())?;
     let mut kept = vec![true; items.len()];
     for key in keys {
         match (key, key.as_f64()) {
-            (Value::Object(slice), _) => kept[bounds(slice, items.len()).ok_or(BAD_SLICE)?].fill(false),
+            (Value::Object(slice), _) => {
+                spend_bulk(items.len())?;
+                kept[bounds(slice, items.len()).ok_or(BAD_SLICE)?].fill(false);
+            }
             // jq treats an index between -1 and 0 as one past the last element, so nothing is deleted.
             (_, Some(index)) if -1.0 < index && index < 0.0 => {}
             (_, Some(_)) => {

@@ -6,7 +6,8 @@ use std::fmt;
 use crate::eval::{Flow, Machine, Stop};
 use crate::fields::{self, MAX_FIELDS};
 use crate::json;
-use crate::limits::{Budget, MAX_JSON_DEPTH};
+use crate::limits::{Allowance, Limit, MAX_JSON_DEPTH, MAX_MESSAGE_BYTES};
+use crate::meter::{exceed, free_bytes, measure, spend};
 use crate::syntax::{self, CompileError};
 use crate::tree::{Id, Node, Tree};
 use crate::value::{Value, decode};
@@ -40,11 +41,48 @@ impl<'a> Metadata<'a> {
 
 /// Why a filter can't handle an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Error(String);
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+}
+
+/// Whether an [`Error`] is the filter's result for the event, or was caused by the [`Allowance`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The filter raised an error or exceeded a limit. It will always fail on this event.
+    Failed,
+    /// The filter needs more memory than was granted, but hasn't exceeded its limit.
+    NeedsMemory,
+    /// The caller stopped the filter.
+    Stopped,
+}
+
+impl Error {
+    fn new(message: &str) -> Self {
+        Self { kind: ErrorKind::Failed, message: json::prefix(message, MAX_MESSAGE_BYTES).to_owned() }
+    }
+
+    #[cold]
+    fn exceeded(limit: Limit, allowance: &Allowance) -> Self {
+        let kind = match limit {
+            Limit::Memory if allowance.granted_bytes < allowance.max_memory_bytes() => ErrorKind::NeedsMemory,
+            Limit::Stop => ErrorKind::Stopped,
+            _ => ErrorKind::Failed,
+        };
+        Self { kind, message: limit.describe(allowance) }
+    }
+
+    /// Returns the kind of the error.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+}
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.message)
     }
 }
 
@@ -89,14 +127,25 @@ impl Program {
     /// # Errors
     /// Fails if the data isn't JSON, or if the filter raises an error or exceeds a limit.
     pub fn passes(&self, data: &[u8], metadata: &Metadata<'_>) -> Result<bool, Error> {
-        Budget::with(|budget| {
-            let mut passes = false;
-            self.run(data, metadata, budget, |result| {
-                passes = result.is_true();
-                false
-            })?;
-            Ok(passes)
-        })
+        self.passes_within(data, metadata, &mut Allowance::new(data.len()))
+    }
+
+    /// Like [`passes`](Self::passes), but with the caller's memory grant and stop check.
+    ///
+    /// # Errors
+    /// Fails like [`passes`](Self::passes), and also if the grant is too small or the filter is stopped.
+    pub fn passes_within(
+        &self,
+        data: &[u8],
+        metadata: &Metadata<'_>,
+        allowance: &mut Allowance,
+    ) -> Result<bool, Error> {
+        let mut passes = false;
+        self.run(data, metadata, allowance, |result| {
+            passes = result.is_true();
+            false
+        })?;
+        Ok(passes)
     }
 
     /// Replaces `output` with the JSON of the filter's result. Returns false if there is none.
@@ -104,23 +153,33 @@ impl Program {
     /// # Errors
     /// Fails like [`passes`](Self::passes), and also if the filter has more than one result.
     pub fn map(&self, data: &[u8], metadata: &Metadata<'_>, output: &mut String) -> Result<bool, Error> {
-        Budget::with(|budget| {
-            output.clear();
-            let mut count = 0;
-            self.run(data, metadata, budget, |result| {
-                count += 1;
-                if count == 1 {
-                    json::write(result, output);
-                }
-                count == 1
-            })?;
-            if count > 1 {
-                return Err(Error(
-                    "the map has several results for one event; put them in brackets".to_owned(),
-                ));
+        self.map_within(data, metadata, output, &mut Allowance::new(data.len()))
+    }
+
+    /// Like [`map`](Self::map), but with the caller's memory grant and stop check.
+    ///
+    /// # Errors
+    /// Fails like [`map`](Self::map), and also if the grant is too small or the filter is stopped.
+    pub fn map_within(
+        &self,
+        data: &[u8],
+        metadata: &Metadata<'_>,
+        output: &mut String,
+        allowance: &mut Allowance,
+    ) -> Result<bool, Error> {
+        output.clear();
+        let (mut count, max_bytes) = (0, allowance.max_result_bytes());
+        self.run(data, metadata, allowance, |result| {
+            count += 1;
+            if count == 1 && json::write(result, output, max_bytes.min(free_bytes())).is_none() {
+                exceed(if max_bytes <= free_bytes() { Limit::Result } else { Limit::Memory });
             }
-            Ok(count == 1)
-        })
+            count == 1
+        })?;
+        if count > 1 {
+            return Err(Error::new("the map has several results for one event; put them in brackets"));
+        }
+        Ok(count == 1)
     }
 
     /// Hands results to `receive` for as long as it returns true.
@@ -128,7 +187,17 @@ impl Program {
         &self,
         data: &[u8],
         metadata: &Metadata<'_>,
-        budget: &Budget,
+        allowance: &mut Allowance,
+        receive: impl FnMut(&Value<'_>) -> bool,
+    ) -> Result<(), Error> {
+        let measured = measure(allowance, || self.evaluate(data, metadata, receive));
+        measured.unwrap_or_else(|limit| Err(Error::exceeded(limit, allowance)))
+    }
+
+    fn evaluate(
+        &self,
+        data: &[u8],
+        metadata: &Metadata<'_>,
         mut receive: impl FnMut(&Value<'_>) -> bool,
     ) -> Result<(), Error> {
         let text = decode(data);
@@ -138,27 +207,32 @@ impl Program {
         let input = if is_fast { Value::Null } else { json::read(&text).ok_or_else(|| unreadable(&text))? };
         let machine = Machine {
             tree: &self.tree,
-            budget,
             metadata: &|which| metadata.value(which),
             fields: is_fast.then_some(&found),
             labels: Cell::new(0),
+            wrapped_callback: Cell::new(0),
         };
         let flow: Flow<'_> = machine.run(self.root, input, &mut |result, ()| {
             if receive(&result) { Ok(()) } else { Err(Stop::Enough) }
         });
         match flow {
-            Ok(()) | Err(Stop::Enough) => Ok(()),
-            Err(Stop::Error(Value::String(message))) => Err(Error(message.into_string())),
-            Err(Stop::Error(value)) => Err(Error(format!("{} (not a string)", json::to_json(&value)))),
-            Err(Stop::Exceeded(limit)) => Err(Error(limit.to_string())),
+            // The meter reports an exceeded limit.
+            Ok(()) | Err(Stop::Enough | Stop::Exceeded) => Ok(()),
+            Err(Stop::Error(Value::String(message))) => Err(Error::new(&message)),
+            Err(Stop::Error(value)) => {
+                let mut message = String::new();
+                let _ = json::write(&value, &mut message, MAX_MESSAGE_BYTES);
+                Err(Error::new(&(message + " (not a string)")))
+            }
         }
     }
 }
 
 #[cold]
 fn unreadable(text: &str) -> Error {
-    let cause = json::diagnose(text).unwrap_or_default();
-    Error(if cause.starts_with("Exceeds depth") {
+    // If the memory limit ended the parsing, nothing is wrong with the text.
+    let cause = spend(0).ok().and_then(|()| json::diagnose(text)).unwrap_or_default();
+    Error::new(&if cause.starts_with("Exceeds depth") {
         format!("the JSON is nested more than {MAX_JSON_DEPTH} levels deep")
     } else {
         format!("the data is not JSON: {cause}")

@@ -4,17 +4,32 @@
 //! container is changed in place.
 
 use std::borrow::{Borrow, Cow};
+use std::cell::Cell;
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::mem;
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::{Deref, Range};
 use std::rc::Rc;
 
 use crate::limits::deeper;
+use crate::meter::{Charged, Counted, Held, Measured, check_room, nested, spend, spend_bulk};
 use crate::number::{self, Parsed};
 
 /// Members in the order of their insertion.
 pub(crate) type Map<'a> = indexmap::IndexMap<Str<'a>, Value<'a>, foldhash::fast::RandomState>;
+
+impl Measured for Map<'_> {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn bytes(count: usize) -> usize {
+        if count == 0 { 128 } else { count.max(4).saturating_mul(80).saturating_add(224) }
+    }
+}
+
+/// An array that is being built.
+pub(crate) type List<'a> = Counted<Vec<Value<'a>>>;
 
 /// A word-sized tag makes the frequent moves of values cheaper.
 #[derive(Clone, Debug, Default)]
@@ -35,22 +50,34 @@ pub(crate) enum Value<'a> {
 #[derive(Clone, Debug)]
 pub(crate) enum Str<'a> {
     Borrowed(&'a str),
-    Owned(Rc<String>),
+    Owned(Rc<Counted<String>>),
 }
 
 impl Str<'_> {
     pub(crate) fn slice(&self, range: Range<usize>) -> Self {
         match self {
             Self::Borrowed(text) => Self::Borrowed(&text[range]),
+            Self::Owned(_) if check_room(range.len()).is_err() => Self::Borrowed(""),
             Self::Owned(text) => text[range].to_owned().into(),
         }
     }
 
-    pub(crate) fn into_string(self) -> String {
-        match self {
-            Self::Borrowed(text) => text.to_owned(),
-            Self::Owned(text) => Rc::unwrap_or_clone(text),
+    /// Appends in place, unless the string is shared.
+    pub(crate) fn append(mut self, more: &str) -> Charged<Self> {
+        if let Self::Owned(text) = &mut self
+            && let Some(text) = Rc::get_mut(text)
+        {
+            return text.push_str(more).map(|()| self);
         }
+        let mut text = Counted::<String>::default();
+        *text.grow(self.len() + more.len())? = [&*self, more].concat();
+        Ok(text.into())
+    }
+
+    /// Charges for looking this string up in an object.
+    #[inline]
+    pub(crate) fn as_key(&self) -> Charged<&Self> {
+        spend_bulk(self.len()).map(|()| self)
     }
 }
 
@@ -88,6 +115,13 @@ impl Eq for Str<'_> {}
 
 impl From<String> for Str<'_> {
     fn from(text: String) -> Self {
+        Self::Owned(Rc::new(Counted::new(text)))
+    }
+}
+
+impl From<Counted<String>> for Str<'_> {
+    fn from(mut text: Counted<String>) -> Self {
+        let _ = text.grow(0);
         Self::Owned(Rc::new(text))
     }
 }
@@ -102,20 +136,58 @@ impl<'a> From<Cow<'a, str>> for Str<'a> {
     }
 }
 
-/// The contents of a container. Mutable access copies them if they are shared.
+/// The contents of a container. They are copied before a change if they are shared.
 #[derive(Clone, Debug)]
-pub(crate) struct Shared<T: Default>(Rc<Contents<T>>);
+pub(crate) struct Shared<T: Container>(Rc<Contents<T>>);
 
-#[derive(Clone, Debug)]
-struct Contents<T: Default>(T);
+#[derive(Debug)]
+struct Contents<T: Container>(Counted<T>);
 
-impl<T: Default> Drop for Contents<T> {
-    fn drop(&mut self) {
-        deeper(|| drop(mem::take(&mut self.0)));
+/// An array or an object.
+pub(crate) trait Container: Measured + Clone {
+    /// Drops the container without recursion.
+    fn dismantle(self);
+}
+
+impl Container for Vec<Value<'_>> {
+    fn dismantle(mut self) {
+        while let Some(value) = self.pop() {
+            match value {
+                Value::Array(mut items) => self.extend(items.take_unshared()),
+                Value::Object(mut members) => self.extend(members.take_unshared().into_values()),
+                _ => {}
+            }
+        }
     }
 }
 
-impl<T: Default> Deref for Shared<T> {
+impl Container for Map<'_> {
+    fn dismantle(self) {
+        Vec::from_iter(self.into_values()).dismantle();
+    }
+}
+
+/// A filter can build values of any depth. Below this depth, values are dropped without recursion.
+const MAX_DROP_DEPTH: u32 = 16;
+
+thread_local! {
+    static DROP_DEPTH: Cell<u32> = const { Cell::new(0) };
+}
+
+impl<T: Container> Drop for Contents<T> {
+    fn drop(&mut self) {
+        let (contents, depth) = (mem::take(self.0.without_growth()), DROP_DEPTH.get());
+        DROP_DEPTH.set(depth + 1);
+        if depth < MAX_DROP_DEPTH {
+            drop(contents)
+        } else {
+            contents.dismantle()
+        }
+        DROP_DEPTH.set(depth);
+    }
+}
+
+impl<T: Container> Deref for Shared<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -123,9 +195,27 @@ impl<T: Default> Deref for Shared<T> {
     }
 }
 
-impl<T: Default + Clone> DerefMut for Shared<T> {
-    fn deref_mut(&mut self) -> &mut T {
-        &mut Rc::make_mut(&mut self.0).0
+impl<T: Container> From<Counted<T>> for Shared<T> {
+    #[inline]
+    fn from(mut contents: Counted<T>) -> Self {
+        // An empty collection may not have been charged yet.
+        let _ = contents.grow(0);
+        Self(Rc::new(Contents(contents)))
+    }
+}
+
+impl<T: Container> Shared<T> {
+    /// Returns the contents for a change that adds at most `added` items.
+    #[inline]
+    pub(crate) fn edit(&mut self, added: usize) -> Charged<&mut T> {
+        if Rc::strong_count(&self.0) > 1 {
+            *self = self.0.0.try_clone()?.into();
+        }
+        Rc::get_mut(&mut self.0).expect("the contents aren't shared").0.grow(added)
+    }
+
+    fn take_unshared(&mut self) -> T {
+        Rc::get_mut(&mut self.0).map(|contents| mem::take(contents.0.without_growth())).unwrap_or_default()
     }
 }
 
@@ -146,8 +236,11 @@ conversions! {
     &'a str: it => Self::String(Str::Borrowed(it));
     String: it => Self::String(it.into());
     Str<'a>: it => Self::String(it);
-    Vec<Value<'a>>: it => Self::Array(Shared(Rc::new(Contents(it))));
-    Map<'a>: it => Self::Object(Shared(Rc::new(Contents(it))));
+    Counted<String>: it => Self::String(it.into());
+    Vec<Value<'a>>: it => Counted::new(it).into();
+    List<'a>: it => Self::Array(it.into());
+    Map<'a>: it => Counted::new(it).into();
+    Counted<Map<'a>>: it => Self::Object(it.into());
 }
 
 impl<'a, T: Into<Value<'a>>> From<Option<T>> for Value<'a> {
@@ -158,7 +251,9 @@ impl<'a, T: Into<Value<'a>>> From<Option<T>> for Value<'a> {
 
 impl<'a, T: Into<Value<'a>>> FromIterator<T> for Value<'a> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
-        items.into_iter().map(Into::into).collect::<Vec<_>>().into()
+        let mut list = List::default();
+        let _ = items.into_iter().try_for_each(|item| list.push(item.into()));
+        list.into()
     }
 }
 
@@ -265,14 +360,18 @@ impl<'a> Value<'a> {
 
     pub(crate) fn equals(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::String(left), Self::String(right)) => left == right,
-            (Self::Array(_) | Self::Object(_), _) if self.is_identical(other) => true,
+            (Self::String(left), Self::String(right)) => {
+                let compared_bytes = if left.len() == right.len() { left.len() } else { 0 };
+                spend_bulk(compared_bytes).is_ok() && left == right
+            }
+            (Self::Array(_) | Self::Object(_), _) if self.is_identical(other) => spend(0).is_ok(),
             (Self::Array(left), Self::Array(right)) => {
-                left.len() == right.len() && deeper(|| left.iter().zip(&**right).all(|(a, b)| a.equals(b)))
+                let all = || left.len() == right.len() && left.iter().zip(&**right).all(|(a, b)| a.equals(b));
+                nested(all).unwrap_or(false)
             }
             (Self::Object(left), Self::Object(right)) => {
-                let is_shared = |(key, value): (_, &Self)| right.get(key).is_some_and(|it| value.equals(it));
-                left.len() == right.len() && deeper(|| left.iter().all(is_shared))
+                let is_shared = |(key, value)| member(right, key).is_some_and(|it| Self::equals(value, it));
+                nested(|| left.len() == right.len() && left.iter().all(is_shared)).unwrap_or(false)
             }
             _ => self.compare(other).is_eq(),
         }
@@ -281,17 +380,16 @@ impl<'a> Value<'a> {
     /// Compares values in jq's sort order. This isn't a total order. NaN is less than itself, and two
     /// literals can differ even though both equal the same double.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
+        if spend(0).is_err() {
+            return Ordering::Less;
+        }
         match (self, other) {
             (Self::Literal(left), Self::Literal(right)) => number::compare(left, right),
-            (Self::String(left), Self::String(right)) => (**left).cmp(right),
+            (Self::String(left), Self::String(right)) => compare_text(left, right),
             (Self::Array(left), Self::Array(right)) => {
                 first_difference(left.iter().zip(&**right)).then(left.len().cmp(&right.len()))
             }
-            (Self::Object(left), Self::Object(right)) => {
-                let keys = sorted_keys(left);
-                let pairs = keys.iter().map(|key| (&left[*key], &right[*key]));
-                keys.cmp(&sorted_keys(right)).then_with(|| first_difference(pairs))
-            }
+            (Self::Object(left), Self::Object(right)) => compare_objects(left, right),
             _ => match (self.as_f64(), other.as_f64()) {
                 (Some(left), Some(_)) if left.is_nan() => Ordering::Less,
                 (Some(left), Some(right)) => left.partial_cmp(&right).unwrap_or(Ordering::Greater),
@@ -301,14 +399,37 @@ impl<'a> Value<'a> {
     }
 }
 
-fn sorted_keys<'m>(members: &'m Map<'_>) -> Vec<&'m str> {
-    let mut keys: Vec<_> = members.keys().map(|key| &**key).collect();
-    keys.sort_unstable();
-    keys
+/// Looks a key up in an object.
+#[inline]
+pub(crate) fn member<'m, 'a>(members: &'m Map<'a>, key: &Str<'_>) -> Option<&'m Value<'a>> {
+    members.get::<str>(key.as_key().ok()?)
+}
+
+fn compare_text(left: &str, right: &str) -> Ordering {
+    spend_bulk(left.len().min(right.len())).map_or(Ordering::Less, |()| left.cmp(right))
+}
+
+/// Compares the sorted keys first, and then the values in the order of their keys.
+fn compare_objects<'a>(left: &Map<'a>, right: &Map<'a>) -> Ordering {
+    let mut held = Held::default();
+    if held.add((left.len() + right.len()) * size_of::<(Value<'_>, usize)>()).is_err() {
+        return Ordering::Less;
+    }
+    let (left, right) = (sorted_members(left), sorted_members(right));
+    let pairs = || left.iter().zip(&right);
+    let keys = first_difference(pairs().map(|(left, right)| (&left.0, &right.0)));
+    let values = || first_difference(pairs().map(|(left, right)| (left.1, right.1)));
+    keys.then(left.len().cmp(&right.len())).then_with(values)
+}
+
+fn sorted_members<'m, 'a>(members: &'m Map<'a>) -> Vec<(Value<'a>, &'m Value<'a>)> {
+    let keys: Vec<Value<'a>> = members.keys().cloned().map(Value::String).collect();
+    sorted_indices(&keys).into_iter().map(|at| (keys[at].clone(), &members[at])).collect()
 }
 
 fn first_difference<'v, 'a: 'v>(pairs: impl Iterator<Item = (&'v Value<'a>, &'v Value<'a>)>) -> Ordering {
-    deeper(|| pairs.map(|(left, right)| left.compare(right)).find(|it| it.is_ne()).unwrap_or(Ordering::Equal))
+    let first = || pairs.map(|(left, right)| left.compare(right)).find(|it| it.is_ne());
+    nested(first).map_or(Ordering::Less, |first| first.unwrap_or(Ordering::Equal))
 }
 
 /// Returns the indices of `keys` in stable sorted order. The standard library's sorts may panic on an order

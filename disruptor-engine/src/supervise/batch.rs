@@ -71,8 +71,13 @@ impl<T: Task> Supervisor<T> {
                 Found::Rejected => {
                     // The earlier verdict stands, but the event is replayed because it may have changed the
                     // state.
-                    if has_state && self.take(sequence, true)? != Taken::Skipped {
-                        self.batch.taken += 1;
+                    match if has_state { self.take(sequence, true)? } else { Taken::Skipped } {
+                        Taken::Skipped => {}
+                        Taken::Deferred => {
+                            (self.consumer.next, is_deferred) = (sequence, true);
+                            break;
+                        }
+                        _ => self.batch.taken += 1,
                     }
                     (counts.rejected, withheld) = (counts.rejected + 1, withheld + 1);
                 }

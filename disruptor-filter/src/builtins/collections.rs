@@ -1,11 +1,11 @@
 //! Builtins for arrays and objects, and builtins that accept any value.
 
 use super::Table;
-use crate::json::{described, to_text};
-use crate::limits::deeper;
+use crate::json::{described, prefix, to_text};
+use crate::meter::{Charged, Counted, nested, spend_bulk, spend_scan};
 use crate::operators::{Outcome, add, magnitude, mismatch, subtract};
 use crate::paths::{self, index, iteration_error, key_error};
-use crate::value::{Map, Str, Value, sorted_indices};
+use crate::value::{List, Map, Str, Value, member, sorted_indices};
 
 pub(super) const TABLE: Table = &[
     ("not", 0, |input, _| Ok((!input.is_true()).into())),
@@ -28,7 +28,7 @@ pub(super) const TABLE: Table = &[
             .map(|(key, value)| Value::object([("key", key), ("value", value.clone())]))
             .collect())
     }),
-    ("from_entries", 0, |input, _| Ok(children(&input)?.map(member).collect::<Result<Map<'_>, _>>()?.into())),
+    ("from_entries", 0, |input, _| from_entries(&input)),
     ("add", 0, |input, _| children(&input)?.try_fold(Value::Null, add)),
     ("join", 1, |input, separator| join(&input, &separator[0])),
     ("flatten", 0, |input, _| flatten(&input, &Value::Double(-1.0))),
@@ -40,13 +40,14 @@ pub(super) const TABLE: Table = &[
     ("sort", 0, |input, _| sortable(&input).map(|items| sorted(items, items))),
     ("unique", 0, |input, _| {
         let items = sortable(&input)?;
-        Ok(groups(items, items).into_iter().map(|mut group| group.swap_remove(0)).collect())
+        Ok(groups(items, |group| items[group[0]].clone()))
     }),
     ("min", 0, |input, _| extreme(&input, &input, false)),
     ("max", 0, |input, _| extreme(&input, &input, true)),
     ("_sort_by", 1, |input, keys| keyed(&input, &keys[0]).map(|(items, keys)| sorted(items, keys))),
     ("_group_by", 1, |input, keys| {
-        keyed(&input, &keys[0]).map(|(items, keys)| groups(items, keys).into_iter().collect())
+        let (items, keys) = keyed(&input, &keys[0])?;
+        Ok(groups(keys, |group| group.iter().map(|at| items[*at].clone()).collect()))
     }),
     ("_min_by", 1, |input, keys| extreme(&input, &keys[0], false)),
     ("_max_by", 1, |input, keys| extreme(&input, &keys[0], true)),
@@ -60,8 +61,8 @@ pub(super) const TABLE: Table = &[
         paths::delete(input, all[0].as_array().ok_or("Paths must be specified as an array")?)
     }),
     ("_stream", 0, |input, _| {
-        let mut events = Vec::new();
-        stream(&input, &mut Vec::new(), &mut events);
+        let mut events = List::default();
+        stream(&input, &mut Vec::new(), &mut events)?;
         Ok(events.into())
     }),
 ];
@@ -83,7 +84,7 @@ fn length<'a>(input: &Value<'a>) -> Outcome<'a> {
         Value::Bool(_) => return Err(format!("{} has no length", described(input))),
         Value::Double(number) => number.abs().into(),
         Value::Literal(text) => magnitude(text),
-        Value::String(text) => text.chars().count().into(),
+        Value::String(text) => spend_bulk(text.len()).map(|()| text.chars().count())?.into(),
         Value::Array(items) => items.len().into(),
         Value::Object(members) => members.len().into(),
     })
@@ -92,29 +93,38 @@ fn length<'a>(input: &Value<'a>) -> Outcome<'a> {
 fn has<'a>(input: &Value<'a>, key: &Value<'a>) -> Outcome<'a> {
     Ok(Value::Bool(match (input, key, key.as_f64()) {
         (Value::Null, ..) => false,
-        (Value::Object(members), Value::String(key), _) => members.contains_key(key),
+        (Value::Object(members), Value::String(key), _) => member(members, key).is_some(),
         (Value::Array(items), _, Some(index)) => -1.0 < index && index.trunc() < items.len() as f64,
         _ => return Err(format!("Cannot check whether {} has a {} key", input.type_name(), key.type_name())),
     }))
 }
 
 fn contains<'a>(whole: &Value<'a>, part: &Value<'a>) -> bool {
-    deeper(|| match (whole, part) {
-        (Value::String(whole), Value::String(part)) => whole.contains(&**part),
+    let is_contained = || match (whole, part) {
+        (Value::String(whole), Value::String(part)) => {
+            spend_bulk(whole.len() + part.len()).is_ok() && whole.contains(&**part)
+        }
         (Value::Array(whole), Value::Array(parts)) => {
             parts.iter().all(|part| whole.iter().any(|item| contains(item, part)))
         }
         (Value::Object(whole), Value::Object(parts)) => {
-            parts.iter().all(|(key, part)| whole.get(key).is_some_and(|value| contains(value, part)))
+            parts.iter().all(|(key, part)| member(whole, key).is_some_and(|value| contains(value, part)))
         }
         _ => whole.equals(part),
-    })
+    };
+    nested(is_contained).unwrap_or(false)
 }
 
 fn indices<'a>(input: &Value<'a>, part: &Value<'a>) -> Outcome<'a> {
     match (input, part) {
         (Value::String(text), Value::String(part)) => {
-            let is_at = |at: usize| !part.is_empty() && text[at..].starts_with(&**part);
+            spend_scan(text.len())?;
+            // Only a position at which the first bytes match needs a long comparison.
+            let start = prefix(part, 16);
+            let is_at = |at: usize| {
+                let may_match = !part.is_empty() && text[at..].starts_with(start);
+                may_match && spend_bulk(part.len()).is_ok() && text[at..].starts_with(&**part)
+            };
             Ok(text.char_indices().enumerate().filter(|(_, (at, _))| is_at(*at)).map(|it| it.0).collect())
         }
         (Value::Array(_), _) if part.as_array().is_none() => index(input, &vec![part.clone()].into()),
@@ -136,8 +146,16 @@ fn search<'a>(input: &Value<'a>, wanted: &Value<'a>) -> Outcome<'a> {
     Ok((-1.0 - start as f64).into())
 }
 
-/// Reads an entry for `from_entries`.
-fn member<'a>(entry: &Value<'a>) -> Result<(Str<'a>, Value<'a>), String> {
+fn from_entries<'a>(input: &Value<'a>) -> Outcome<'a> {
+    let mut members = Counted::<Map<'a>>::default();
+    for entry in children(input)? {
+        let (key, value) = read_entry(entry)?;
+        members.grow(1)?.insert(key.as_key()?.clone(), value);
+    }
+    Ok(members.into())
+}
+
+fn read_entry<'a>(entry: &Value<'a>) -> Result<(Str<'a>, Value<'a>), String> {
     let mut key = Value::Null;
     for name in ["key", "Key", "name", "Name"] {
         if !key.is_true() {
@@ -163,17 +181,17 @@ fn join<'a>(input: &Value<'a>, separator: &Value<'a>) -> Outcome<'a> {
 }
 
 fn flatten<'a>(input: &Value<'a>, depth: &Value<'a>) -> Outcome<'a> {
-    fn append<'a>(input: &Value<'a>, depth: &Value<'a>, flat: &mut Vec<Value<'a>>) -> Result<(), String> {
+    fn append<'a>(input: &Value<'a>, depth: &Value<'a>, flat: &mut List<'a>) -> Result<(), String> {
         for item in children(input)? {
             if item.as_array().is_some() && depth.as_f64() != Some(0.0) {
-                deeper(|| append(item, &subtract(depth.clone(), &Value::Double(1.0))?, flat))?;
+                nested(|| append(item, &subtract(depth.clone(), &Value::Double(1.0))?, flat))??;
             } else {
-                flat.push(item.clone());
+                flat.push(item.clone())?;
             }
         }
         Ok(())
     }
-    let mut flat = Vec::new();
+    let mut flat = List::default();
     append(input, depth, &mut flat).map(|()| flat.into())
 }
 
@@ -206,10 +224,9 @@ fn sorted<'a>(items: &[Value<'a>], keys: &[Value<'a>]) -> Value<'a> {
     sorted_indices(keys).into_iter().map(|at| items[at].clone()).collect()
 }
 
-fn groups<'a>(items: &[Value<'a>], keys: &[Value<'a>]) -> Vec<Vec<Value<'a>>> {
-    let order = sorted_indices(keys);
-    let groups = order.chunk_by(|left, right| keys[*left].equals(&keys[*right]));
-    groups.map(|group| group.iter().map(|at| items[*at].clone()).collect()).collect()
+/// Sorts the keys, and returns an array with one value for the indices of each group of equal keys.
+fn groups<'a>(keys: &[Value<'a>], value: impl Fn(&[usize]) -> Value<'a>) -> Value<'a> {
+    sorted_indices(keys).chunk_by(|left, right| keys[*left].equals(&keys[*right])).map(value).collect()
 }
 
 /// Among equal items, the minimum is the first item and the maximum is the last.
@@ -222,7 +239,7 @@ fn extreme<'a>(input: &Value<'a>, keys: &Value<'a>, is_max: bool) -> Outcome<'a>
 }
 
 /// Appends `[path, leaf]` for each leaf, and `[path]` after the last child of each container.
-fn stream<'a>(value: &Value<'a>, path: &mut Vec<Value<'a>>, events: &mut Vec<Value<'a>>) {
+fn stream<'a>(value: &Value<'a>, path: &mut Vec<Value<'a>>, events: &mut List<'a>) -> Charged {
     if value.entry(0).is_none() {
         return events.push(vec![path.clone().into(), value.clone()].into());
     }
@@ -230,8 +247,9 @@ fn stream<'a>(value: &Value<'a>, path: &mut Vec<Value<'a>>, events: &mut Vec<Val
     for (key, child) in (0..).map_while(|position| value.entry(position)) {
         path.truncate(depth);
         path.push(key);
-        deeper(|| stream(child, path, events));
+        nested(|| stream(child, path, events))??;
     }
-    events.push(vec![path.clone().into()].into());
+    events.push(vec![path.clone().into()].into())?;
     path.truncate(depth);
+    Ok(())
 }

@@ -8,8 +8,9 @@ use base64::engine::general_purpose::{NO_PAD, STANDARD};
 
 use super::Table;
 use crate::json::{described, to_json, to_text};
+use crate::meter::{Charged, Counted, check_room, spend};
 use crate::operators::Outcome;
-use crate::value::{Value, decode};
+use crate::value::{Str, Value, decode};
 
 pub(super) const TABLE: Table = &[
     ("@text", 0, |input, _| Ok(to_text(&input).into())),
@@ -20,21 +21,21 @@ pub(super) const TABLE: Table = &[
         row(&input, "tsv", "\t", |text| escape(text, &escapes))
     }),
     ("@sh", 0, |input, _| shell(&input)),
-    ("@html", 0, |input, _| Ok(escape(&to_text(&input), &ENTITIES).into())),
+    ("@html", 0, |input, _| Ok(escape(&encodable(&input, 6)?, &ENTITIES).into())),
     ("@htmld", 0, |input, _| {
-        let text = to_text(&input).replace("&#39;", "'");
+        let text = encodable(&input, 2)?.replace("&#39;", "'");
         Ok(ENTITIES
             .iter()
             .fold(text, |text, (letter, entity)| text.replace(entity, &letter.to_string()))
             .into())
     }),
-    ("@uri", 0, |input, _| Ok(encode_uri(&to_text(&input)).into())),
+    ("@uri", 0, |input, _| Ok(encode_uri(&encodable(&input, 3)?).into())),
     ("@urid", 0, |input, _| {
-        let text = to_text(&input);
+        let text = encodable(&input, 1)?;
         let invalid = || format!("{} is not a valid uri encoding", described(&text.clone().into()));
         decode_uri(&text).map(Value::from).ok_or_else(invalid)
     }),
-    ("@base64", 0, |input, _| Ok(STANDARD.encode(to_text(&input).as_bytes()).into())),
+    ("@base64", 0, |input, _| Ok(STANDARD.encode(encodable(&input, 2)?.as_bytes()).into())),
     ("@base64d", 0, |input, _| decode_base64(&input)),
     ("format", 1, |input, name| {
         let wanted =
@@ -43,6 +44,22 @@ pub(super) const TABLE: Table = &[
         found.ok_or_else(|| format!("{} is not a valid format", &**wanted))?.2(input, &[])
     }),
 ];
+
+/// Returns a value as text, and charges for a conversion that needs at most `factor` times the text's size.
+fn encodable<'a>(value: &Value<'a>, factor: usize) -> Charged<Str<'a>> {
+    let text = to_text(value);
+    check_room(text.len().saturating_mul(factor))?;
+    spend(text.len()).map(|()| text)
+}
+
+fn joined<'a>(parts: impl Iterator<Item = Result<String, String>>, separator: &str) -> Outcome<'a> {
+    let mut text = Counted::<String>::default();
+    for (index, part) in parts.enumerate() {
+        text.push_str(if index == 0 { "" } else { separator })?;
+        text.push_str(&part?)?;
+    }
+    Ok(text.into())
+}
 
 /// The ampersand comes last, so that `&amp;lt;` is decoded only once.
 const ENTITIES: [(char, &str); 5] =
@@ -64,31 +81,24 @@ fn row<'a>(input: &Value<'a>, name: &str, separator: &str, quote: impl Fn(&str) 
     let cell = |cell: &Value<'a>| match cell {
         Value::Null => Ok(String::new()),
         Value::Double(number) if number.is_nan() => Ok(String::new()),
-        Value::String(text) => Ok(quote(text)),
+        Value::String(_) => Ok(quote(&encodable(cell, 4)?)),
         Value::Array(_) | Value::Object(_) => Err(format!("{} is not valid in a csv row", described(cell))),
         _ => Ok(to_json(cell)),
     };
     let no_array = || format!("{} cannot be {name}-formatted, only array", described(input));
-    Ok(input
-        .as_array()
-        .ok_or_else(no_array)?
-        .iter()
-        .map(cell)
-        .collect::<Result<Vec<_>, _>>()?
-        .join(separator)
-        .into())
+    joined(input.as_array().ok_or_else(no_array)?.iter().map(cell), separator)
 }
 
 fn shell<'a>(input: &Value<'a>) -> Outcome<'a> {
     let word = |word: &Value<'a>| match word {
-        Value::String(text) => Ok(format!("'{}'", escape(text, &[('\'', "'\\''")]))),
+        Value::String(_) => Ok(format!("'{}'", escape(&encodable(word, 8)?, &[('\'', "'\\''")]))),
         Value::Array(_) | Value::Object(_) => {
             Err(format!("{} can not be escaped for shell", described(word)))
         }
         _ => Ok(to_json(word)),
     };
     let words = input.as_array().unwrap_or(std::slice::from_ref(input));
-    Ok(words.iter().map(word).collect::<Result<Vec<_>, _>>()?.join(" ").into())
+    joined(words.iter().map(word), " ")
 }
 
 fn encode_uri(text: &str) -> String {
@@ -116,7 +126,7 @@ fn decode_uri(text: &str) -> Option<String> {
 fn decode_base64<'a>(input: &Value<'a>) -> Outcome<'a> {
     const LENIENT: GeneralPurpose =
         GeneralPurpose::new(&base64::alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
-    let text = to_text(input);
+    let text = encodable(input, 3)?;
     let data = text.split('=').next().unwrap_or_default();
     let bytes = LENIENT.decode(data).map_err(|_| {
         let is_base64 = data.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte));

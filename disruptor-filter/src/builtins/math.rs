@@ -3,6 +3,7 @@
 
 use super::Table;
 use crate::json::described;
+use crate::meter::spend;
 use crate::operators::negate;
 use crate::value::{Str, Value};
 
@@ -45,7 +46,7 @@ pub(super) const TABLE: Table = table! {
         "nextafter" libm::nextafter, "nexttoward" libm::nextafter,
         "ldexp" scale, "scalbln" scale,
         "scalb" |x, y: f64| if y == y.trunc() { scale(x, y) } else { f64::NAN },
-        "jn" |order, x| libm::jn(order as i32, x), "yn" |order, x| libm::yn(order as i32, x);
+        "jn" |order, x| bessel(libm::jn, order, x), "yn" |order, x| bessel(libm::yn, order, x);
     tests:
         "isnan" f64::is_nan, "isinfinite" f64::is_infinite, "isnormal" f64::is_normal,
         "isfinite" |x| !x.is_infinite();
@@ -59,6 +60,11 @@ pub(super) const TABLE: Table = table! {
 
 fn pair<'a>((first, second): (f64, impl Into<f64>)) -> Value<'a> {
     [first, second.into()].into_iter().collect()
+}
+
+/// These functions loop once for each order.
+fn bessel(function: fn(i32, f64) -> f64, order: f64, x: f64) -> f64 {
+    spend(order.abs() as usize).map_or(f64::NAN, |()| function(order as i32, x))
 }
 
 fn scale(number: f64, exponent: f64) -> f64 {

@@ -7,6 +7,7 @@ mod calendar;
 mod collections;
 mod formats;
 mod math;
+mod pattern;
 mod regex;
 mod strftime;
 mod strings;

@@ -1,14 +1,14 @@
 //! Regular expressions with jq's syntax and flags, implemented by Oniguruma.
 
-use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use onig::{MatchParam, Regex, RegexOptions, Region, SearchOptions, Syntax};
+use onig::{RegexOptions, Region};
 
 use super::Table;
+use super::pattern::Compiled;
 use crate::json::described;
-use crate::limits::on_large_stack;
+use crate::meter::{Held, spend_bulk, spend_scan};
 use crate::operators::{Outcome, add};
 use crate::value::{Map, Str, Value};
 
@@ -29,51 +29,6 @@ pub(super) const TABLE: Table = &[
         other => Err(format!("{} not a string or array", other.type_name())),
     }),
 ];
-
-/// The size of each thread's cache of compiled patterns. Patterns can come from events, so there may be any
-/// number.
-const MAX_CACHED_PATTERNS: usize = 128;
-
-/// Oniguruma's parser recurses, and a longer pattern may nest too deeply for the caller's stack.
-const SHORT_PATTERN_BYTES: usize = 100;
-
-struct Compiled {
-    pattern: String,
-    options: RegexOptions,
-    regex: Regex,
-    /// The name of each group; the whole match is group 0.
-    names: Vec<Option<Rc<String>>>,
-}
-
-thread_local! {
-    static CACHE: RefCell<Vec<Rc<Compiled>>> = const { RefCell::new(Vec::new()) };
-}
-
-fn compile(pattern: &str, options: RegexOptions) -> Result<Rc<Compiled>, String> {
-    CACHE.with_borrow_mut(|cache| {
-        if let Some(known) = cache.iter().find(|it| it.options == options && it.pattern == pattern) {
-            return Ok(Rc::clone(known));
-        }
-        let new = |pattern: &str| Regex::with_options(pattern, options, Syntax::perl_ng());
-        // An extension: Python's syntax for named groups, which jq rejects.
-        let build = || new(pattern).or_else(|error| new(&pattern.replace("(?P<", "(?<")).map_err(|_| error));
-        let regex = if pattern.len() <= SHORT_PATTERN_BYTES { build() } else { on_large_stack(build) };
-        let regex = regex.map_err(|error| failure(&error))?;
-        let mut names = vec![None; regex.captures_len() + 1];
-        regex.foreach_name(|name, groups| {
-            groups.iter().for_each(|group| names[*group as usize] = Some(Rc::new(name.to_owned())));
-            true
-        });
-        let compiled = Rc::new(Compiled { pattern: pattern.to_owned(), options, regex, names });
-        cache.truncate(MAX_CACHED_PATTERNS - 1);
-        cache.insert(0, Rc::clone(&compiled));
-        Ok(compiled)
-    })
-}
-
-fn failure(error: &onig::Error) -> String {
-    format!("Regex failure: {}", error.description())
-}
 
 fn string<'v>(value: &'v Value<'_>) -> Result<&'v str, String> {
     Ok(value.as_str().ok_or_else(|| format!("{} is not a string", described(value)))?)
@@ -107,6 +62,8 @@ struct Search<'v, 'a> {
     text: &'v Str<'a>,
     compiled: Rc<Compiled>,
     matches: Vec<Match>,
+    /// The memory of `compiled` and `matches`.
+    _held: Held,
 }
 
 impl<'v, 'a> Search<'v, 'a> {
@@ -115,16 +72,16 @@ impl<'v, 'a> Search<'v, 'a> {
         let no_string = || format!("{} cannot be matched, as it is not a string", described(input));
         let (text, pattern) = (input.as_str().ok_or_else(no_string)?, string(&arguments[0])?);
         let flags = if arguments[1].is_null() { "" } else { string(&arguments[1])? };
-        let compiled = compile(pattern, options(flags)?)?;
+        spend_scan(flags.len())?;
+        let (mut held, is_global) = (Held::default(), wants_all && flags.contains('g'));
+        let compiled = Compiled::get(pattern, options(flags)?, text.len(), &mut held)?;
         let boundary =
             |at: usize| (at..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
         let (mut matches, mut region, mut from) = (Vec::new(), Region::new(), 0);
         while from <= text.len() {
-            let (none, limits) = (SearchOptions::SEARCH_OPTION_NONE, MatchParam::default());
-            let found =
-                compiled.regex.search_with_param(&**text, from, text.len(), none, Some(&mut region), limits);
+            let is_found = compiled.search(text, from, &mut region)?;
             let range = |group| region.pos(group).map(|(start, end)| boundary(start.min(end))..boundary(end));
-            let Some(whole) = found.map_err(|error| failure(&error))?.and_then(|_| range(0)) else { break };
+            let Some(whole) = range(0).filter(|_| is_found) else { break };
             // The search must advance, also after an empty match.
             let letter = text[whole.end..].chars().next().map_or(1, char::len_utf8);
             from =
@@ -132,26 +89,31 @@ impl<'v, 'a> Search<'v, 'a> {
             // jq returns no text for the groups of an empty match, even if a lookahead has captured some.
             let group =
                 |group| range(group).map(|range| if whole.is_empty() { whole.clone() } else { range });
+            held.add(2 * size_of::<Match>() + compiled.names.len() * size_of::<Option<Range<usize>>>())?;
             let groups = (1..compiled.names.len()).map(group).collect();
             matches.push(Match { whole, groups });
-            if !(wants_all && flags.contains('g')) {
+            if !is_global {
                 break;
             }
         }
-        Ok(Self { text, compiled, matches })
+        Ok(Self { text, compiled, matches, _held: held })
     }
 
     fn part(&self, range: Option<&Range<usize>>) -> Value<'a> {
         range.map(|range| self.text.slice(range.clone())).into()
     }
 
-    fn names(&self) -> impl Iterator<Item = Option<Str<'a>>> {
-        self.compiled.names[1..].iter().map(|name| name.clone().map(Str::Owned))
+    fn names(&self) -> Vec<Option<Str<'a>>> {
+        self.compiled.names[1..].iter().map(|name| name.clone().map(Str::from)).collect()
     }
 
     /// What `match` yields. Offsets and lengths count characters.
     fn descriptions(&self) -> Value<'a> {
-        let count = |range: Range<usize>| self.text[range].chars().count();
+        let names = self.names();
+        let count = |range: Range<usize>| {
+            let _ = spend_bulk(range.len());
+            self.text[range].chars().count()
+        };
         // Count characters from the previous offset, so that the time stays linear for a long string with
         // many matches.
         let (mut byte, mut letters) = (0, 0);
@@ -173,7 +135,7 @@ impl<'v, 'a> Search<'v, 'a> {
                     [start, length, string, name]
                 })
             };
-            let captures = ("captures", groups.iter().zip(self.names()).map(group).collect());
+            let captures = ("captures", groups.iter().zip(names.iter().cloned()).map(group).collect());
             Value::object([
                 start,
                 ("length", count(whole.clone()).into()),
@@ -186,8 +148,9 @@ impl<'v, 'a> Search<'v, 'a> {
 
     /// For each match, an object of its named groups.
     fn captures(&self) -> Value<'a> {
+        let names = self.names();
         let named = |found: &Match| {
-            let groups = self.names().zip(&found.groups);
+            let groups = names.iter().cloned().zip(&found.groups);
             groups.filter_map(|(name, range)| Some((name?, self.part(range.as_ref())))).collect::<Map<'a>>()
         };
         self.matches.iter().map(named).collect()

@@ -1,9 +1,13 @@
 //! Formats a time as glibc does in the C locale.
 
 use super::calendar::{MONTHS, Time, WEEKDAYS, expansion};
+use crate::meter::{check_room, spend};
 
 /// The maximum field width, because a format can come from an event.
 const MAX_WIDTH: usize = 1_024;
+
+/// The cost of formatting one field.
+const FIELD_OPERATIONS: usize = 16;
 
 enum Field {
     /// With its width and padding.
@@ -14,6 +18,9 @@ enum Field {
 pub(super) fn format(time: &Time, mut pattern: &str) -> String {
     let mut out = String::new();
     while let Some((before, spec)) = pattern.split_once('%') {
+        if spend(FIELD_OPERATIONS).and(check_room(out.len())).is_err() {
+            return out;
+        }
         out.push_str(before);
         let behind_flags = spec.trim_start_matches(['_', '-', '0', '^', '#']);
         let behind_width = behind_flags.trim_start_matches(|letter: char| letter.is_ascii_digit());

@@ -2,6 +2,7 @@
 
 use super::Table;
 use crate::json::{self, described, to_json, to_text};
+use crate::meter::{check_room, spend, spend_bulk, spend_scan};
 use crate::operators::{Outcome, split};
 use crate::value::{Str, Value};
 
@@ -11,7 +12,11 @@ pub(super) const TABLE: Table = &[
     ("fromjson", 0, |input, _| from_json(&input)),
     ("tonumber", 0, |input, _| match &input {
         Value::Double(_) | Value::Literal(_) => Ok(input),
-        _ => input.as_str().cloned().and_then(Value::number).ok_or_else(|| unparsable(&input, "number")),
+        Value::String(text) => {
+            spend_scan(text.len())?;
+            Value::number(text.clone()).ok_or_else(|| unparsable(&input, "number"))
+        }
+        _ => Err(unparsable(&input, "number")),
     }),
     ("toboolean", 0, |input, _| match &input {
         Value::Bool(_) => Ok(input),
@@ -50,7 +55,8 @@ pub(super) const TABLE: Table = &[
     ("ltrim", 0, |input, _| trim(&input, true, false)),
     ("rtrim", 0, |input, _| trim(&input, false, true)),
     ("split", 1, |input, separator| {
-        both(&input, separator, "split input and separator must be strings").map(|(text, it)| split(text, it))
+        both(&input, separator, "split input and separator must be strings")
+            .and_then(|(text, it)| split(text, it))
     }),
 ];
 
@@ -63,11 +69,15 @@ pub(super) fn both<'v, 'a>(
     arguments: &'v [Value<'a>],
     message: &str,
 ) -> Result<(&'v Str<'a>, &'v str), String> {
-    input.as_str().zip(arguments[0].as_str().map(|it| &**it)).ok_or_else(|| message.to_owned())
+    let (text, argument) = input.as_str().zip(arguments[0].as_str()).ok_or(message)?;
+    spend_bulk(argument.len())?;
+    Ok((text, argument))
 }
 
 fn letters<'v>(input: &'v Value<'_>) -> Result<&'v str, String> {
-    Ok(input.as_str().ok_or("explode input must be a string")?)
+    let text = input.as_str().ok_or("explode input must be a string")?;
+    check_room(text.len())?;
+    Ok(text)
 }
 
 fn unparsable(input: &Value<'_>, kind: &str) -> String {
@@ -78,6 +88,7 @@ fn trim<'a>(input: &Value<'a>, start: bool, end: bool) -> Outcome<'a> {
     let text = input.as_str().ok_or("trim input must be a string")?;
     let kept = if end { text.trim_end() } else { text };
     let skipped = if start { kept.len() - kept.trim_start().len() } else { 0 };
+    spend_scan(skipped + text.len() - kept.len())?;
     Ok(text.slice(skipped..kept.len()).into())
 }
 
@@ -87,11 +98,13 @@ fn implode<'a>(input: &Value<'a>) -> Outcome<'a> {
         None => Err(format!("{} can't be imploded, unicode codepoint needs to be numeric", described(item))),
     };
     let codes = input.as_array().ok_or("implode input must be an array")?;
+    spend(codes.len())?;
     Ok(codes.iter().map(letter).collect::<Result<String, _>>()?.into())
 }
 
 fn from_json<'a>(input: &Value<'a>) -> Outcome<'a> {
     let text = input.as_str().ok_or_else(|| format!("{} only strings can be parsed", described(input)))?;
+    spend_scan(text.len())?;
     let value = match text {
         Str::Borrowed(text) => json::read(text),
         Str::Owned(text) => json::read(text).map(|value| value.detached()),

@@ -3,6 +3,7 @@
 use super::calendar::Time;
 use super::strings::both;
 use super::{Table, strftime, strptime};
+use crate::meter::spend;
 use crate::operators::Outcome;
 use crate::value::Value;
 
@@ -22,6 +23,7 @@ pub(super) const TABLE: Table = &[
             None => from_fields(input.as_array().ok_or(wrong)?).and_then(|time| Time::at(time.seconds())),
         };
         let pattern = pattern[0].as_str().ok_or("strftime/1 requires a string format")?;
+        spend(pattern.len())?;
         Ok(strftime::format(&time.ok_or(wrong)?, pattern).into())
     }),
     ("strptime", 1, |input, pattern| {
@@ -74,6 +76,7 @@ fn from_fields(given: &[Value<'_>]) -> Option<Time> {
 }
 
 fn parse<'t>(text: &'t str, pattern: &str) -> Result<(Time, &'t str), String> {
+    spend(text.len() + 8 * pattern.len())?;
     let parsed = strptime::parse(text, pattern);
     let parsed = parsed.filter(|(_, rest)| rest.is_empty() || rest.starts_with(strptime::is_space));
     parsed.ok_or_else(|| format!("date \"{text}\" does not match format \"{pattern}\""))

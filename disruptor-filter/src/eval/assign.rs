@@ -5,10 +5,11 @@ use std::mem;
 use super::bind::Scope;
 use super::trail::Tracked;
 use super::{Flow, Machine, Stop};
+use crate::meter::Counted;
 use crate::operators::Operator;
 use crate::paths;
 use crate::tree::Id;
-use crate::value::Value;
+use crate::value::{List, Value};
 
 impl<'a> Machine<'_, 'a> {
     /// Calls `each` with every path that a node selects in `input`.
@@ -17,7 +18,7 @@ impl<'a> Machine<'_, 'a> {
         id: Id,
         scope: Scope<'_, 'a>,
         input: &Value<'a>,
-        each: &mut dyn FnMut(Vec<Value<'a>>) -> Flow<'a>,
+        each: &mut dyn FnMut(List<'a>) -> Flow<'a>,
     ) -> Flow<'a> {
         self.eval(id, scope, input.clone(), Tracked::new(input), &mut |found, trail| {
             each(trail.into_path(&found)?)
@@ -30,14 +31,11 @@ impl<'a> Machine<'_, 'a> {
         id: Id,
         scope: Scope<'_, 'a>,
         mut root: Value<'a>,
-        mut change: impl FnMut(&mut Value<'a>, Vec<Value<'a>>) -> Flow<'a>,
+        mut change: impl FnMut(&mut Value<'a>, List<'a>) -> Flow<'a>,
     ) -> Flow<'a, Value<'a>> {
-        let mut paths = Vec::new();
-        let search = self.paths(id, scope, &root, &mut |path| {
-            paths.push(path);
-            Ok(())
-        });
-        paths.into_iter().try_for_each(|path| change(&mut root, path))?;
+        let mut paths = Counted::<Vec<_>>::default();
+        let search = self.paths(id, scope, &root, &mut |path| Ok(paths.push(path)?));
+        paths.without_growth().drain(..).try_for_each(|path| change(&mut root, path))?;
         search.map(|()| root)
     }
 
@@ -65,7 +63,7 @@ impl<'a> Machine<'_, 'a> {
         root: Value<'a>,
     ) -> Flow<'a, Value<'a>> {
         let (update, its_scope) = self.resolve(update, scope);
-        let mut doomed = Vec::new();
+        let mut doomed = List::default();
         let root = self.change(path, scope, root, |root, path| {
             if self.tree.is_single[update] {
                 return replace(root, &path, |old| self.value(update, its_scope, old));
@@ -77,7 +75,7 @@ impl<'a> Machine<'_, 'a> {
             });
             match first {
                 Some(new) => Ok(paths::set(root, &path, new)?),
-                None => flow.map(|()| doomed.push(path.into())),
+                None => flow.and_then(|()| Ok(doomed.push(path.into())?)),
             }
         })?;
         Ok(paths::delete(root, &doomed)?)

@@ -4,6 +4,7 @@ use std::mem;
 
 use super::trail::Trail;
 use super::{Flow, Machine, Out, Stop};
+use crate::meter::{Counted, nested};
 use crate::tree::{Id, Pattern, Step};
 use crate::value::Value;
 
@@ -53,11 +54,14 @@ impl<'a> Machine<'_, 'a> {
         }
         let mut flow = Ok(());
         for Pattern { steps, exports } in patterns {
-            let mut parts = vec![value.clone(); steps.len() + 1];
-            flow = self.destructure(steps, scope, &mut parts, trail.clone(), &mut |parts, trail| {
-                let mut values = exports.iter().map(|part| part.map(|part| parts[part].clone()).into());
-                self.export(&mut values, scope, &mut |scope, ()| body(scope, (input.clone(), trail.clone())))
-            });
+            let mut parts = Counted::new(vec![value.clone(); steps.len() + 1]);
+            flow =
+                self.destructure(steps, scope, parts.without_growth(), trail.clone(), &mut |parts, trail| {
+                    let mut values = exports.iter().map(|part| part.map(|part| parts[part].clone()).into());
+                    self.export(&mut values, scope, &mut |scope, ()| {
+                        body(scope, (input.clone(), trail.clone()))
+                    })
+                });
             if !matches!(flow, Err(Stop::Error(_))) {
                 break;
             }
@@ -87,10 +91,7 @@ impl<'a> Machine<'_, 'a> {
         body: Body<'_, 'a, ()>,
     ) -> Flow<'a> {
         let Some(value) = values.next() else { return body(scope, ()) };
-        self.budget.enter()?;
-        let flow = self.export(values, Some(&Binding { slot: Slot::Value(value), outer: scope }), body);
-        self.budget.leave();
-        flow
+        nested(|| self.export(values, Some(&Binding { slot: Slot::Value(value), outer: scope }), body))?
     }
 
     /// Runs one iteration of `reduce` or `foreach`. The last result becomes the next state. If there is no

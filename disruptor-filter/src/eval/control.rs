@@ -1,9 +1,10 @@
-//! The builtins that loop, stop early, or work with paths. Each iteration costs one step of the budget, and
-//! no stack space.
+//! The builtins that loop, stop early, or work with paths. Each iteration costs one step, and no stack
+//! space.
 
 use super::bind::Scope;
 use super::trail::Trail;
 use super::{Flow, Machine, Out, Stop};
+use crate::meter::{Counted, step};
 use crate::operators::{add, subtract};
 use crate::paths;
 use crate::tree::{Control, Id};
@@ -54,7 +55,7 @@ impl<'a> Machine<'_, 'a> {
                 })
             }),
             Control::Repeat => loop {
-                self.budget.step()?;
+                step()?;
                 self.eval(arguments[0], scope, input.clone(), trail.clone(), out)?;
             },
             Control::Recurse | Control::While | Control::Until => {
@@ -92,7 +93,7 @@ impl<'a> Machine<'_, 'a> {
         let bounds = next.as_f64().zip(to.as_f64());
         let (mut number, to) = bounds.ok_or_else(|| "Range bounds must be numeric".to_owned())?;
         while number.partial_cmp(&to).is_none_or(|order| order.is_lt()) {
-            self.budget.step()?;
+            step()?;
             number += 1.0;
             out(std::mem::replace(&mut next, number.into()), ())?;
         }
@@ -108,7 +109,7 @@ impl<'a> Machine<'_, 'a> {
     ) -> Flow<'a> {
         let direction = by.compare(&Value::Double(0.0));
         while direction.is_ne() && next.compare(to) == direction.reverse() {
-            self.budget.step()?;
+            step()?;
             out(next.clone(), ())?;
             next = add(next, by)?;
         }
@@ -126,14 +127,13 @@ impl<'a> Machine<'_, 'a> {
         out: Out<'_, 'a, T>,
     ) -> Flow<'a> {
         let next = arguments[arguments.len() - 1];
-        let expand = |value, trail, tasks: &mut Vec<_>| {
+        let expand = |value, trail, tasks: &mut Counted<Vec<_>>| {
             self.eval(next, scope, value, trail, &mut |value, trail| {
-                tasks.push(Task::Visit(value, trail));
-                Ok(())
+                Ok(tasks.push(Task::Visit(value, trail))?)
             })
         };
-        let mut tasks = vec![first];
-        while let Some(task) = tasks.pop() {
+        let mut tasks = Counted::new(vec![first]);
+        while let Some(task) = tasks.without_growth().pop() {
             let (value, trail) = match task {
                 Task::Visit(value, trail) => (value, trail),
                 Task::Yield(value, trail) => {
@@ -142,7 +142,7 @@ impl<'a> Machine<'_, 'a> {
                 }
                 Task::Fail(stop) => return Err(stop),
             };
-            self.budget.step()?;
+            step()?;
             let known = tasks.len();
             let flow = if control == Control::Recurse {
                 out(value.clone(), trail.clone())?;
@@ -150,14 +150,16 @@ impl<'a> Machine<'_, 'a> {
             } else {
                 self.with(arguments[0], scope, value, trail, |condition, value, trail| {
                     if condition.is_true() {
-                        tasks.push(Task::Yield(value.clone(), trail.clone()));
+                        tasks.push(Task::Yield(value.clone(), trail.clone()))?;
                     }
                     let continues = condition.is_true() == (control == Control::While);
                     if continues { expand(value, trail, &mut tasks) } else { Ok(()) }
                 })
             };
-            tasks.extend(flow.err().map(Task::Fail));
-            tasks[known..].reverse();
+            if let Err(stop) = flow {
+                tasks.push(Task::Fail(stop))?;
+            }
+            tasks.without_growth()[known..].reverse();
         }
         Ok(())
     }

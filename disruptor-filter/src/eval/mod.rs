@@ -10,14 +10,15 @@ mod control;
 mod trail;
 
 use std::cell::Cell;
-use std::slice;
+use std::{ptr, slice};
 
 use self::bind::{Binding, Scope, Slot, lookup};
 use self::trail::Trail;
-use crate::limits::{Budget, Exceeded};
+use crate::limits::deeper;
+use crate::meter::{Counted, Exceeded, is_deep, nested, spend, step};
 use crate::paths::{index, index_error, iteration_error, key_error, try_index};
 use crate::tree::{Id, MAX_ARGUMENTS, Native, Node, Tree};
-use crate::value::{Map, Value};
+use crate::value::{List, Map, Value};
 
 /// Why a node yields no more results.
 #[derive(Debug)]
@@ -26,7 +27,8 @@ pub(crate) enum Stop<'a> {
     Error(Value<'a>),
     /// The receiver wants no more results.
     Enough,
-    Exceeded(Exceeded),
+    /// The filter has exceeded a limit.
+    Exceeded,
 }
 
 impl From<String> for Stop<'_> {
@@ -36,8 +38,8 @@ impl From<String> for Stop<'_> {
 }
 
 impl From<Exceeded> for Stop<'_> {
-    fn from(limit: Exceeded) -> Self {
-        Self::Exceeded(limit)
+    fn from(_: Exceeded) -> Self {
+        Self::Exceeded
     }
 }
 
@@ -49,12 +51,13 @@ type Out<'o, 'a, T> = &'o mut dyn FnMut(Value<'a>, T) -> Flow<'a>;
 /// One run of a filter on one event.
 pub(crate) struct Machine<'m, 'a> {
     pub(crate) tree: &'a Tree,
-    pub(crate) budget: &'m Budget,
     pub(crate) metadata: &'m dyn Fn(usize) -> Value<'a>,
     /// The values of [`Node::Field`], on the fast path.
     pub(crate) fields: Option<&'m [Value<'a>]>,
     /// The number of labels so far.
     pub(crate) labels: Cell<usize>,
+    /// The address of the innermost callback that [`eval_deep`](Self::eval_deep) has created, or zero.
+    pub(crate) wrapped_callback: Cell<usize>,
 }
 
 impl<'a> Machine<'_, 'a> {
@@ -73,10 +76,35 @@ impl<'a> Machine<'_, 'a> {
         trail: T,
         out: Out<'_, 'a, T>,
     ) -> Flow<'a> {
-        self.budget.enter()?;
-        let flow = self.dispatch(id, scope, input, trail, out);
-        self.budget.leave();
-        flow
+        if is_deep() {
+            return self.eval_deep(id, scope, input, trail, out);
+        }
+        nested(|| self.dispatch(id, scope, input, trail, out))?
+    }
+
+    /// A result passes through the callbacks of all enclosing nodes, and each callback adds a stack frame. In
+    /// a deep recursion, each callback must therefore extend the stack too.
+    #[cold]
+    fn eval_deep<T: Trail<'a>>(
+        &self,
+        id: Id,
+        scope: Scope<'_, 'a>,
+        input: Value<'a>,
+        trail: T,
+        out: Out<'_, 'a, T>,
+    ) -> Flow<'a> {
+        // A tail call passes its callback on. Wrapping that callback again would only lengthen the chain.
+        if ptr::from_mut(out).addr() == self.wrapped_callback.get() {
+            return nested(|| self.dispatch(id, scope, input, trail, out))?;
+        }
+        let mut wrapped = |value, trail| {
+            spend(0)?;
+            deeper(|| out(value, trail))
+        };
+        let outer = self.wrapped_callback.replace(ptr::from_mut(&mut wrapped).addr());
+        let flow = nested(|| self.dispatch(id, scope, input, trail, &mut wrapped));
+        self.wrapped_callback.set(outer);
+        flow?
     }
 
     fn dispatch<T: Trail<'a>>(
@@ -118,7 +146,8 @@ impl<'a> Machine<'_, 'a> {
             }
             &Node::Array(items) => out(self.collect(items, scope, input, trail.clone())?.into(), trail),
             Node::Object(members) => {
-                let object = Map::with_capacity_and_hasher(members.len(), Default::default());
+                let mut object = Counted::<Map<'a>>::default();
+                object.grow(members.len())?.reserve(members.len());
                 self.object(members, scope, input, object, &mut |object, ()| out(object, trail.clone()))
             }
             &Node::Pipe(left, right) => self
@@ -192,7 +221,7 @@ impl<'a> Machine<'_, 'a> {
             }
             Node::Call { function, hidden, arguments, is_recursive } => {
                 if *is_recursive {
-                    self.budget.step()?;
+                    step()?;
                 }
                 let body = self.tree.functions[*function].expect("the filter has compiled");
                 let defined = hidden.and_then(|count| (0..count).fold(scope, |scope, _| scope?.outer));
@@ -245,12 +274,7 @@ impl<'a> Machine<'_, 'a> {
 
     /// Returns a node's only result for a borrowed input. The most common nodes need no callback here.
     fn value_of(&self, id: Id, scope: Scope<'_, 'a>, input: &Value<'a>) -> Flow<'a, Value<'a>> {
-        let inner = |id| {
-            self.budget.enter()?;
-            let value = self.value_of(id, scope, input);
-            self.budget.leave();
-            value
-        };
+        let inner = |id| nested(|| self.value_of(id, scope, input))?;
         Ok(match self.tree.nodes[id] {
             Node::Identity => input.clone(),
             Node::Constant(ref constant) => constant.value(),
@@ -317,32 +341,32 @@ impl<'a> Machine<'_, 'a> {
         scope: Scope<'_, 'a>,
         input: Value<'a>,
         trail: T,
-    ) -> Flow<'a, Vec<Value<'a>>> {
-        let mut items = Vec::new();
-        self.eval(id, scope, input, trail, &mut |item, _| {
-            items.push(item);
-            Ok(())
-        })?;
+    ) -> Flow<'a, List<'a>> {
+        let mut items = List::default();
+        self.eval(id, scope, input, trail, &mut |item, _| Ok(items.push(item)?))?;
         Ok(items)
     }
 
-    /// Adds `members` to `object`, in every combination of their results.
+    /// Adds `members` to `object`, in every combination of their results. The object is already charged for
+    /// all members.
     fn object(
         &self,
         mut members: &[(Id, Option<Id>)],
         scope: Scope<'_, 'a>,
         input: Value<'a>,
-        mut object: Map<'a>,
+        mut object: Counted<Map<'a>>,
         out: Out<'_, 'a, ()>,
     ) -> Flow<'a> {
-        let name = |key: &Value<'a>| key.as_str().cloned().ok_or_else(|| key_error(key));
+        let name = |key: &Value<'a>| -> Flow<'a, _> {
+            Ok(key.as_str().ok_or_else(|| key_error(key))?.as_key()?.clone())
+        };
         while let [(key, value), rest @ ..] = members {
             let Some(value) = value.filter(|value| self.tree.is_single[*key] && self.tree.is_single[*value])
             else {
                 return self.eval(*key, scope, input.clone(), (), &mut |key, ()| {
                     let mut add = |value, ()| {
-                        let mut object = object.clone();
-                        object.insert(name(&key)?, value);
+                        let mut object = object.try_clone()?;
+                        object.without_growth().insert(name(&key)?, value);
                         self.object(rest, scope, input.clone(), object, out)
                     };
                     match value {
@@ -352,7 +376,7 @@ impl<'a> Machine<'_, 'a> {
                 });
             };
             let (key, value) = (self.value_of(*key, scope, &input)?, self.value_of(value, scope, &input)?);
-            object.insert(name(&key)?, value);
+            object.without_growth().insert(name(&key)?, value);
             members = rest;
         }
         drop(input);
@@ -388,9 +412,6 @@ impl<'a> Machine<'_, 'a> {
         let Some((first, rest)) = arguments.split_first() else { return body(scope) };
         let (filter, its_scope) = self.resolve(*first, caller);
         let binding = Binding { slot: Slot::Filter(filter, its_scope), outer: scope };
-        self.budget.enter()?;
-        let flow = self.call(rest, caller, Some(&binding), body);
-        self.budget.leave();
-        flow
+        nested(|| self.call(rest, caller, Some(&binding), body))?
     }
 }

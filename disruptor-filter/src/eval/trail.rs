@@ -1,7 +1,7 @@
 //! Tracks where in the input a value comes from, for `path`, `del` and the left side of assignments.
 
 use crate::json::abbreviated;
-use crate::value::Value;
+use crate::value::{List, Value};
 
 /// Accompanies each value through the evaluator. `()` tracks nothing, and costs nothing.
 pub(super) trait Trail<'a>: Clone {
@@ -31,17 +31,17 @@ impl<'a> Trail<'a> for () {
 
 #[derive(Clone)]
 pub(super) struct Tracked<'a> {
-    path: Vec<Value<'a>>,
+    path: List<'a>,
     /// The input's value at `path`. As in jq, a value has that path only if it is identical to `found`.
     found: Value<'a>,
 }
 
 impl<'a> Tracked<'a> {
     pub(super) fn new(root: &Value<'a>) -> Self {
-        Self { path: Vec::new(), found: root.clone() }
+        Self { path: List::default(), found: root.clone() }
     }
 
-    pub(super) fn into_path(self, result: &Value<'a>) -> Result<Vec<Value<'a>>, String> {
+    pub(super) fn into_path(self, result: &Value<'a>) -> Result<List<'a>, String> {
         if result.is_identical(&self.found) {
             return Ok(self.path);
         }
@@ -63,7 +63,7 @@ impl<'a> Trail<'a> for Tracked<'a> {
 
     fn follow(mut self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self {
         if parent.is_identical(&self.found) {
-            self.path.extend_from_slice(keys);
+            let _ = self.path.grow(keys.len()).map(|path| path.extend_from_slice(keys));
             self.found = child.clone();
         }
         self

@@ -6,4 +6,4 @@ mod write;
 
 pub(crate) use diagnose::diagnose;
 pub(crate) use read::{read, read_fields, unescape};
-pub(crate) use write::{abbreviated, described, to_json, to_text, write};
+pub(crate) use write::{abbreviated, described, prefix, to_json, to_text, write};

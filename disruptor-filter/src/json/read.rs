@@ -4,8 +4,9 @@
 use std::borrow::Cow;
 
 use crate::limits::{MAX_JSON_DEPTH, deeper};
+use crate::meter::Counted;
 use crate::number;
-use crate::value::{Map, Str, Value};
+use crate::value::{List, Map, Str, Value};
 
 /// Reads one value. If that fails, [`diagnose`](super::diagnose) explains why.
 pub(crate) fn read(text: &str) -> Option<Value<'_>> {
@@ -136,19 +137,19 @@ impl<'a> Reader<'a> {
     }
 
     fn array(&mut self, levels: usize) -> Option<Value<'a>> {
-        let mut items = Vec::new();
-        self.list(b']', |reader| reader.value(levels).map(|item| items.push(item)))?;
+        let mut items = List::default();
+        self.list(b']', |reader| items.push(reader.value(levels)?).ok())?;
         Some(items.into())
     }
 
     fn object(&mut self, levels: usize) -> Option<Value<'a>> {
         // Preallocating for a small object avoids two reallocations.
         let capacity = if self.peek()? == b'}' { 0 } else { 7 };
-        let mut members = Map::with_capacity_and_hasher(capacity, Default::default());
+        let mut members = Counted::new(Map::with_capacity_and_hasher(capacity, Default::default()));
         self.list(b'}', |reader| {
             // If a key is repeated, the member keeps the position of the first occurrence and the value of
             // the last.
-            members.insert(reader.key()?.into(), reader.value(levels)?);
+            members.grow(1).ok()?.insert(reader.key()?.into(), reader.value(levels)?);
             Some(())
         })?;
         Some(members.into())

@@ -2,46 +2,60 @@
 
 use std::fmt::Write;
 
-use crate::limits::deeper;
+use crate::limits::Limit;
+use crate::meter::{exceed, free_bytes, nested, spend, spend_scan};
 use crate::number;
-use crate::value::{Str, Value};
+use crate::value::{Map, Str, Value};
 
 /// The longest value that an error message shows in full.
 const MAX_SHOWN_BYTES: usize = 29;
 
-pub(crate) fn write(value: &Value<'_>, out: &mut String) {
+/// Appends a value to `out`. Returns `None` soon after `out` exceeds `max_bytes`, or if a charge fails. A
+/// value can contain another value many times, so its JSON can be far larger than its memory.
+pub(crate) fn write(value: &Value<'_>, out: &mut String, max_bytes: usize) -> Option<()> {
+    spend(0).ok()?;
     match value {
         Value::Null => out.push_str("null"),
         Value::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
         Value::Double(number) => number::write_double(*number, out),
-        Value::Literal(text) => number::write_literal(text, out),
-        Value::String(text) => write_string(text, out),
-        Value::Array(items) => deeper(|| {
-            out.push('[');
-            for (index, item) in items.iter().enumerate() {
-                if index > 0 {
-                    out.push(',');
-                }
-                write(item, out);
-            }
-            out.push(']');
-        }),
-        Value::Object(members) => deeper(|| {
-            out.push('{');
-            for (index, (key, value)) in members.iter().enumerate() {
-                if index > 0 {
-                    out.push(',');
-                }
-                write_string(key, out);
-                out.push(':');
-                write(value, out);
-            }
-            out.push('}');
-        }),
+        Value::Literal(text) => spend_scan(text.len()).ok().map(|()| number::write_literal(text, out))?,
+        Value::String(text) => write_string(text, out, max_bytes)?,
+        Value::Array(items) => nested(|| write_array(items, out, max_bytes)).ok()??,
+        Value::Object(members) => nested(|| write_object(members, out, max_bytes)).ok()??,
     }
+    (out.len() <= max_bytes).then_some(())
 }
 
-fn write_string(mut text: &str, out: &mut String) {
+fn write_array(items: &[Value<'_>], out: &mut String, max_bytes: usize) -> Option<()> {
+    out.push('[');
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
+            out.push(',');
+        }
+        write(item, out, max_bytes)?;
+    }
+    out.push(']');
+    Some(())
+}
+
+fn write_object(members: &Map<'_>, out: &mut String, max_bytes: usize) -> Option<()> {
+    out.push('{');
+    for (index, (key, value)) in members.iter().enumerate() {
+        if index > 0 {
+            out.push(',');
+        }
+        write_string(key, out, max_bytes)?;
+        out.push(':');
+        write(value, out, max_bytes)?;
+    }
+    out.push('}');
+    Some(())
+}
+
+fn write_string(mut text: &str, out: &mut String, max_bytes: usize) -> Option<()> {
+    // The cut text still exceeds `max_bytes`, so the caller notices the cut.
+    text = prefix(text, max_bytes.saturating_add(4));
+    spend_scan(text.len()).ok()?;
     out.push('"');
     while let Some(at) = text.bytes().position(|byte| matches!(byte, b'"' | b'\\' | ..0x20 | 0x7F)) {
         out.push_str(&text[..at]);
@@ -56,14 +70,27 @@ fn write_string(mut text: &str, out: &mut String) {
             byte => drop(write!(out, "\\u{byte:04x}")),
         }
         text = &text[at + 1..];
+        if out.len() > max_bytes {
+            return None;
+        }
     }
     out.push_str(text);
     out.push('"');
+    Some(())
+}
+
+/// Returns the longest prefix that has at most `max_bytes`.
+#[inline]
+pub(crate) fn prefix(text: &str, max_bytes: usize) -> &str {
+    (0..=max_bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 pub(crate) fn to_json(value: &Value<'_>) -> String {
     let mut json = String::new();
-    write(value, &mut json);
+    if write(value, &mut json, free_bytes()).is_none() {
+        exceed(Limit::Memory);
+        return String::new();
+    }
     json
 }
 
@@ -74,13 +101,17 @@ pub(crate) fn to_text<'a>(value: &Value<'a>) -> Str<'a> {
 
 /// Returns a value as JSON. If the JSON is long, its middle is omitted.
 pub(crate) fn abbreviated(value: &Value<'_>) -> String {
-    let json = to_json(value);
-    if json.len() <= MAX_SHOWN_BYTES {
+    let mut json = String::new();
+    if write(value, &mut json, MAX_SHOWN_BYTES).is_some() {
         return json;
     }
-    let close = if json.ends_with(['"', ']', '}']) { &json[json.len() - 1..] } else { "" };
-    let end = (0..=MAX_SHOWN_BYTES - 3 - close.len()).rfind(|end| json.is_char_boundary(*end)).unwrap_or(0);
-    format!("{}...{close}", &json[..end])
+    let close = match value {
+        Value::String(_) => "\"",
+        Value::Array(_) => "]",
+        Value::Object(_) => "}",
+        _ => "",
+    };
+    format!("{}...{close}", prefix(&json, MAX_SHOWN_BYTES - 3 - close.len()))
 }
 
 /// Returns the type and the value, as in `number (5)`.

@@ -148,6 +148,10 @@ fn recursion_has_a_limit_and_loops_need_no_stack() {
         assert!(run(filter).expect_err(filter).contains("recursed"), "{filter}");
     }
     assert_eq!(run("def f: if . < 10000 then (. + 1 | f) + 1 else 0 end; f").as_deref(), Ok("10000"));
+    let caught = "def f: if . < 4000 then first(try [. + 1 | f][], {a: (empty // 1)}) else 0 end; f";
+    assert_eq!(run(caught).as_deref(), Ok("0"));
+    let relayed = "def f: if . < 3000 then first(try ((. + 1 | f) // 1) | floor) else 0 end; f";
+    assert_eq!(run(relayed).as_deref(), Ok("0"));
     assert_eq!(run("until(. > 60000; . + 1)").as_deref(), Ok("60001"));
 }
 
@@ -168,4 +172,56 @@ fn accumulators_change_in_place() {
         let filter = format!("reduce range(30000) as $n ({start}; {update}) | .all? // . | length");
         assert_eq!(run(&filter).as_deref(), Ok("30000"), "{filter}");
     }
+}
+
+#[test]
+fn slow_builtins_reach_the_time_limit() {
+    for filter in [
+        "jn(2e9; 1)",
+        "(\"a\" * 1e6) as $text | range(999) | $text | length",
+        "(\"a\" * 1e6) as $key | {($key): 1} as $object | range(999) | $object[$key]",
+        "(\"1\" * 1e5 | tonumber) as $number | range(999) | $number + 1",
+        "\"a\" * 9000 + \" @\" | test(\"[a-z]+@\")",
+        "range(9999) as $n | \"a\" | test(\"[\\($n)]\")",
+    ] {
+        let error = run(&format!("try ({filter} | empty) catch 0")).expect_err(filter);
+        assert_eq!(error, "the filter exceeded its time limit of 3 million operations", "{filter}");
+    }
+}
+
+/// Whether a filter needs at most this many operations.
+fn finishes_within(program: &Program, data: &str, allowed: usize) -> bool {
+    let mut allowance = Allowance::new(0);
+    let spent = allowance.max_operations() - allowed;
+    let run = || spend(spent - 1).map(|()| program.evaluate(data.as_bytes(), &Metadata::default(), |_| true));
+    measure(&mut allowance, run).is_ok()
+}
+
+/// After a failed charge, functions return arbitrary values, which must not make their callers panic.
+#[test]
+fn a_filter_can_run_out_of_operations_at_any_point() {
+    let mut data = "null";
+    for line in include_str!("../../tests/filters/jq.txt").lines().filter(|it| !it.starts_with(['#', ' '])) {
+        match line.strip_prefix("< ") {
+            Some(input) => data = input,
+            None if line.is_empty() => {}
+            None => {
+                let program = Program::compile(line).expect(line);
+                let mut limits = std::iter::successors(Some(0), |limit| Some(limit + 1 + limit / 40));
+                assert!(limits.find(|limit| finishes_within(&program, data, *limit)) > Some(0), "{line}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cached_pattern_costs_as_much_as_a_new_one() {
+    let program = Program::compile(r#"test("[a-c]"), test("[d-f]"), test("[a-c]")"#).expect("valid");
+    let needed = (0..).step_by(50).find(|limit| finishes_within(&program, "\"x\"", *limit));
+    let is_enough_when_new = |limit| {
+        let run = || finishes_within(&program, "\"x\"", limit);
+        std::thread::scope(|scope| scope.spawn(run).join().expect("no panic"))
+    };
+    let needed = needed.expect("a number");
+    assert!(is_enough_when_new(needed) && !is_enough_when_new(needed - 50));
 }

@@ -13,7 +13,7 @@ const KEYWORDS: [&str; 8] = ["and", "as", "catch", "elif", "else", "end", "or", 
 
 fn number(value: Option<Value<'_>>) -> Option<Constant> {
     match value? {
-        Value::Literal(text) => Some(Constant::Literal(text.into_string())),
+        Value::Literal(text) => Some(Constant::Literal((*text).to_owned())),
         other => other.as_f64().map(Constant::Double),
     }
 }

@@ -1,5 +1,8 @@
 //! Filters, as their users see them.
 
+mod check;
+mod limits;
+
 use disruptor_filter::{Metadata, Program};
 use proptest::prelude::*;
 
@@ -165,4 +168,21 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn mutated_filters_and_events_give_the_same_result_on_every_path() {
+    let event =
+        r#"{"a": 1.50, "b": [1, {"a": "x\u00e9\n"}, null], "\u0061": -2e3, "c": {"b": true}, "d": ""}"#;
+    let fast = [".a > 1 and .b[1].a != .d", "{a, x: .b[]?}", "[.a // .c.b, \"\\(.d)\"]", "try .b.a catch ."];
+    let mut seeds = fast.map(|filter| format!("{filter}\n{event}")).to_vec();
+    testkit::fuzz(&seeds, 3_000, check::check);
+    let mut input = "null";
+    for line in include_str!("jq.txt").lines().filter(|line| !line.starts_with(['#', ' '])) {
+        match line.strip_prefix("< ") {
+            Some(data) => input = data,
+            None => seeds.push(format!("[{line}]\n{input}")),
+        }
+    }
+    testkit::fuzz(&seeds, 1_000, check::check);
 }

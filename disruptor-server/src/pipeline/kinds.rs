@@ -1,5 +1,6 @@
 //! The stage kinds and resources that pipeline definitions can use.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use disruptor_api::Problem;
@@ -8,6 +9,7 @@ use disruptor_engine::memory::Budget;
 use crate::inlet::Inlet;
 use crate::inputs::Sources;
 use crate::services::Services;
+use crate::stages::crashes::CrashWatch;
 use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
 
 /// The custom stages and resources that pipeline definitions can use, in addition to the built-in stages.
@@ -63,6 +65,7 @@ impl StageKinds {
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
         (kinds.stages.neighbours, kinds.services) = (Arc::default(), Services::default());
+        kinds.stages.crashes = Arc::default();
         kinds
     }
 
@@ -70,6 +73,11 @@ impl StageKinds {
     #[must_use]
     pub(crate) fn local(self) -> Self {
         Self { sources: self.sources.local(), ..self }
+    }
+
+    /// Starts to isolate the stages that crash the process. The caller has locked the data directory.
+    pub(crate) fn watch_crashes(&self, directory: &Path) -> CrashWatch {
+        self.stages.crashes.watch(directory)
     }
 
     /// Lets stages publish to pipelines that other servers lead.

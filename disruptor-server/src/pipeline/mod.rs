@@ -50,7 +50,8 @@ pub use crate::released::{
     StdinInput, TcpInput,
 };
 use crate::services::{self, Link, ServiceHost};
-pub use crate::stages::view::Reader;
+use crate::stages::crashes::PipelineCrashes;
+pub use crate::stages::reader::Reader;
 use crate::stages::view::{Passage, PureStage, View};
 use crate::stages::{self, Membership};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
@@ -80,6 +81,7 @@ pub struct Pipeline {
     begin: Sequence,
     plan: Plan,
     stages: Stages,
+    crashes: PipelineCrashes,
     inputs: Inputs,
     turns: Turns,
     /// Held while the stages are started or stopped and their note is updated, so that the note matches the
@@ -166,6 +168,10 @@ impl Pipeline {
         write_definition(directory, &definition).map_err(|error| {
             failed(&format_args!("cannot write {}: {error}", directory.join(DEFINITION).display()))
         })?;
+        let crashes = kinds.stages.crashes.of(&definition.name);
+        if before.as_ref() != Some(&definition) {
+            crashes.forget();
+        }
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
         let turns = match definition.producers.unwrap_or_default() {
             Producers::Multi => Turns::default(),
@@ -193,6 +199,7 @@ impl Pipeline {
             begin,
             plan,
             stages,
+            crashes,
             turns,
             switch: Mutex::default(),
             _membership: membership,
@@ -294,9 +301,11 @@ impl Pipeline {
         }
         // Filters don't store an outcome for the events that they drop.
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
-        let Ok(Some(event)) = consumer.try_next() else { return Ok(outcome) };
-        Ok(match view.pass(&event) {
-            Passage::Passed => outcome,
+        let Ok(Some(_)) = consumer.try_next() else { return Ok(outcome) };
+        view.charge_to(self.stream.memory());
+        let Some((view, passage)) = view.pass_async(consumer).await else { return Ok(outcome) };
+        Ok(match passage {
+            Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => outcome,
             Passage::Stopped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
                 Outcome::Withheld { by: view.name(index).to_owned() }
             }
@@ -380,6 +389,7 @@ impl Pipeline {
         if self.is_stop_saved() {
             self.stream.save_note(STAGES_NOTE, b"running")?;
         }
+        self.crashes.release();
         self.start();
         Ok(())
     }

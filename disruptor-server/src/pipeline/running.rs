@@ -13,6 +13,7 @@ use disruptor_engine::{BoxError, Start, Stopper, Stream};
 use super::flow::{JOURNAL, REPLICATE};
 use super::worker::Worker;
 use super::{Plan, StageKinds};
+use crate::stages::crashes::PipelineCrashes;
 use crate::stages::handler::Recipe;
 use crate::stages::view::View;
 use crate::stages::{self, Context};
@@ -36,6 +37,7 @@ struct Stage {
     recipe: Recipe,
     /// The filters and maps before the stage.
     view: View,
+    crashes: PipelineCrashes,
     /// Locked while the stage's thread decides to exit, and while the stage is restarted.
     running: Arc<Mutex<Running>>,
 }
@@ -76,8 +78,9 @@ impl Stage {
     fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
         let consumer = stream.named(&self.name, Start::First)?;
         let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::new(&self.name)));
+        let guarded = (consumer, self.crashes.guard(&self.name, stream.committed()));
         let mut supervisor =
-            Worker::supervised(&self.name, self.recipe.clone(), self.view.clone(), consumer, &progress);
+            Worker::supervised(&self.name, self.recipe.clone(), self.view.clone(), guarded, &progress);
         let shared = Arc::clone(&self.running);
         thread::Builder::new().name(self.name.clone()).spawn(move || {
             loop {
@@ -119,6 +122,7 @@ impl Stages {
                 pure: plan.pure.get(name),
             }),
             view: plan.view(name, false),
+            crashes: kinds.stages.crashes.of(&definition.name),
             running: Arc::new(Mutex::new(Running::without_thread(name, None))),
         };
         // The replication stage is run by the cluster, not here.

@@ -4,12 +4,20 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::supervise::{Backoff, Plan, Progress, Retry, Supervisor, Task};
-use disruptor_engine::{BoxError, Consumer, Event, Outcome, Sequence};
+use disruptor_engine::{BoxError, Consumer, Event, Outcome, Sequence, Stopper};
 use tracing::Span;
 
+use crate::stages::crashes::{Activity, CrashGuard};
 use crate::stages::handler::{Failure, Handler, Recipe, Taken};
-use crate::stages::view::{Passage, View};
+use crate::stages::view::{Passage, STOP_CHECK_INTERVAL, View};
+
+/// A batch up to this size needs no reservation, so small batches never take the budget's lock.
+const UNRESERVED_BATCH_BYTES: usize = 128 << 10;
+
+/// The memory that a batch is assumed to need for each event, besides the event's data.
+const EVENT_OVERHEAD_BYTES: usize = 128;
 
 /// The delay before the first retry.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
@@ -17,6 +25,14 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const STARTED: &str = "the supervisor starts a task before it uses it";
 
 pub(super) struct Worker {
+    guard: CrashGuard,
+    stopper: Stopper,
+    has_state: bool,
+    stage: Stage,
+}
+
+/// Everything that runs inside the crash guard.
+struct Stage {
     name: String,
     recipe: Recipe,
     handler: Option<Box<dyn Handler>>,
@@ -25,29 +41,141 @@ pub(super) struct Worker {
     progress: Arc<Progress>,
     /// When the first event of the batch was published, and how many events the batch has.
     batch: Option<(SystemTime, u64)>,
+    /// The size of the handler's copies of the batch's events.
+    batch_bytes: usize,
+    /// Covers the handler's buffers. A busy stage keeps the buffers from one batch to the next.
+    memory: Reservation,
     /// The spans of the batch's events, if tracing is enabled.
     spans: Vec<Span>,
+}
+
+/// Subjects a view to a stage's memory account and stop requests.
+fn limit(view: &mut View, memory: &Reservation, stopper: &Stopper) {
+    let stopper = stopper.clone();
+    view.charge_to(memory.account());
+    view.stop_when(Arc::new(move || stopper.is_stopped()));
 }
 
 impl Worker {
     pub(super) fn supervised(
         name: &str,
         recipe: Recipe,
-        view: View,
-        consumer: Consumer,
+        mut view: View,
+        (consumer, guard): (Consumer, CrashGuard),
         progress: &Arc<Progress>,
     ) -> Supervisor<Self> {
         let retry = Retry::new(recipe.attempts, Backoff::new(FIRST_BACKOFF, recipe.longest_pause));
-        let worker = Self {
+        let (memory, stopper) = (consumer.memory().empty(Use::Stages), consumer.stopper());
+        limit(&mut view, &memory, &stopper);
+        let stage = Stage {
             name: name.to_owned(),
             recipe,
             handler: None,
             view,
             progress: Arc::clone(progress),
             batch: None,
+            batch_bytes: 0,
+            memory,
             spans: Vec::new(),
         };
-        Supervisor::new(worker, consumer, retry, Arc::clone(progress))
+        Supervisor::new(
+            Self { guard, stopper, has_state: false, stage },
+            consumer,
+            retry,
+            Arc::clone(progress),
+        )
+    }
+}
+
+impl Stage {
+    #[inline]
+    fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
+        match self.view.pass(&event) {
+            Passage::Passed => {}
+            Passage::Stopped(_) => return Ok(Taken::Skipped),
+            Passage::Interrupted => return Ok(Taken::Deferred),
+            Passage::Failed(stage, reason) => {
+                return Err(self.upstream_failure(&event, stage, &reason, is_replay));
+            }
+            Passage::TooLarge(stage, reason) => {
+                let (stage, sequence) = (self.view.name(stage), event.sequence);
+                return Err(Failure::Halt(format!(
+                    "`{stage}` can't be applied to event {sequence}: {reason}"
+                )));
+            }
+        }
+        if !self.make_room(self.view.see(event).payload().len(), stopper) {
+            return Ok(Taken::Deferred);
+        }
+        let span = tracing::info_span!(
+            "handle",
+            stage = self.name,
+            sequence = event.sequence,
+            correlation = event.correlation(),
+        );
+        let handler = self.handler.as_mut().expect(STARTED);
+        if self.view.has_maps() {
+            handler.views().iter_mut().for_each(|view| view.set_published_bytes(event.payload().len()));
+        }
+        let taken = span.in_scope(|| handler.take(&self.view.see(event)));
+        self.view.free_large_result();
+        if taken.is_err() && handler.has_state() {
+            // Discard the handler, because its state may be partially updated.
+            self.handler = None;
+        } else if !span.is_disabled() {
+            self.spans.push(span);
+        }
+        taken
+    }
+
+    /// Reserves memory for the handler's copy of an event. Returns false if the event must wait for the next
+    /// batch. An empty batch first waits until the memory is reserved.
+    #[inline]
+    fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
+        let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
+        let handler = self.handler.as_mut().expect(STARTED);
+        if needed <= self.memory.bytes().max(UNRESERVED_BATCH_BYTES) || !handler.copies_events() {
+            self.batch_bytes = needed;
+            return true;
+        }
+        // The handler's buffer doubles when it grows.
+        let wanted = needed.next_power_of_two();
+        if self.memory.try_resize(wanted) {
+            self.batch_bytes = needed;
+            return true;
+        }
+        self.view.free_large_result();
+        if self.batch_bytes == 0 {
+            self.release();
+            while !self.memory.resize_within(wanted, STOP_CHECK_INTERVAL) && !stopper.is_stopped() {}
+        }
+        false
+    }
+
+    /// Frees the handler's buffers if they are large. The batch must have ended.
+    fn release(&mut self) {
+        if self.memory.bytes() > 0 {
+            self.handler.iter_mut().for_each(|handler| handler.release());
+            self.memory.resize(0);
+        }
+    }
+
+    fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
+        let handler = self.handler.as_mut().expect(STARTED);
+        let finished = handler.finish().map(|()| handler.refused());
+        // A span's end time is the last time it was exited. Most of the work for an event happens in
+        // `finish`, so enter and exit each span once more.
+        self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
+        // A batch without events leaves the memory to the event that has just waited for it.
+        let has_memory = self.memory.bytes() > 0 && self.batch_bytes > 0;
+        if has_memory && (finished.is_err() || self.memory.account().is_contended(Use::Stages)) {
+            self.release();
+        }
+        if let Some((published, events)) = self.batch.filter(|_| finished.is_ok()) {
+            // The clock may have been set back.
+            self.progress.measure(published.elapsed().unwrap_or_default(), events);
+        }
+        finished
     }
 
     /// Returns the failure for an event that passed an upstream stage before that stage's definition changed.
@@ -68,87 +196,78 @@ impl Worker {
 
 impl Task for Worker {
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
-        // Drop the old handler first, because it may hold resources that the new handler needs.
-        self.handler = None;
-        Ok(self.handler.insert((self.recipe.make)()?).has_state())
+        let Self { guard, stopper, has_state, stage } = self;
+        guard.perform(Activity::Start, stopper, || {
+            // Drop the old handler first, because it may hold resources that the new handler needs.
+            stage.handler = None;
+            let handler = stage.handler.insert((stage.recipe.make)()?);
+            handler.views().iter_mut().for_each(|view| limit(view, &stage.memory, stopper));
+            *has_state = handler.has_state();
+            Ok(*has_state)
+        })
     }
 
     fn needs_restart(&self) -> bool {
-        self.handler.is_none()
+        self.stage.handler.is_none()
     }
 
     fn save(&self) -> Option<Vec<u8>> {
-        self.handler.as_ref()?.save()
+        let handler = self.stage.handler.as_ref()?;
+        // The supervisor asks a stateless stage before every batch.
+        if !self.has_state {
+            return self.guard.attribute(Activity::Save, || handler.save());
+        }
+        self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())).ok()?
     }
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.handler.as_mut().expect(STARTED).load(snapshot)
+        let handler = self.stage.handler.as_mut().expect(STARTED);
+        let loaded = self.guard.perform(Activity::Load, &self.stopper, || Ok(handler.load(snapshot)));
+        loaded.unwrap_or_else(|failure| Err(failure.reason().into()))
     }
 
     fn begin(&mut self) -> Result<Plan, Failure> {
-        self.batch = None;
-        self.spans.clear();
-        let handler = self.handler.as_mut().expect(STARTED);
+        let stage = &mut self.stage;
+        (stage.batch, stage.batch_bytes) = (None, 0);
+        stage.spans.clear();
+        let handler = stage.handler.as_mut().expect(STARTED);
         let max_events = handler.batch();
         handler.begin();
         Ok(Plan::Batch(max_events))
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        if !is_replay {
-            self.batch.get_or_insert_with(|| (event.time(), 0)).1 += 1;
-        }
-        match self.view.pass(&event) {
-            Passage::Passed => {}
-            Passage::Stopped(_) => return Ok(Taken::Skipped),
-            Passage::Failed(stage, reason) => {
-                return Err(self.upstream_failure(&event, stage, &reason, is_replay));
-            }
-        }
-        let span = tracing::info_span!(
-            "handle",
-            stage = self.name,
-            sequence = event.sequence,
-            correlation = event.correlation(),
-        );
-        let handler = self.handler.as_mut().expect(STARTED);
-        let taken = span.in_scope(|| handler.take(&self.view.see(event)));
-        if taken.is_err() && handler.has_state() {
-            // Discard the handler, because its state may be partially updated.
-            self.handler = None;
-        } else if !span.is_disabled() {
-            self.spans.push(span);
+        let Self { guard, stopper, stage, .. } = self;
+        let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
+        match taken {
+            Err(_) => stage.release(),
+            Ok(Taken::Deferred) => {}
+            Ok(_) if is_replay => {}
+            Ok(_) => stage.batch.get_or_insert_with(|| (event.time(), 0)).1 += 1,
         }
         taken
     }
 
     fn is_full(&self) -> bool {
-        self.handler.as_ref().is_some_and(|handler| handler.is_full())
+        self.stage.handler.as_ref().is_some_and(|handler| handler.is_full())
     }
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
-        let handler = self.handler.as_mut().expect(STARTED);
-        let finished = handler.finish();
-        // A span's end time is the last time it was exited. Most of the work for an event happens in
-        // `finish`, so enter and exit each span once more.
-        self.spans.drain(..).for_each(|span| span.in_scope(|| ()));
-        finished?;
-        if let Some((published, events)) = self.batch {
-            // The clock may have been set back.
-            self.progress.measure(published.elapsed().unwrap_or_default(), events);
-        }
-        Ok(handler.refused())
+        self.guard.attribute(Activity::Finish, || self.stage.finish())
     }
 
     fn must_store(&self) -> bool {
-        self.handler.as_ref().is_some_and(|handler| handler.must_store())
+        self.stage.handler.as_ref().is_some_and(|handler| handler.must_store())
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
-        self.handler.as_mut().map_or(Ok(()), |handler| handler.sync())
+        let Some(handler) = &mut self.stage.handler else { return Ok(()) };
+        self.guard.attribute(Activity::Finish, || handler.sync())
     }
 
     fn stored(&mut self, _: Sequence) {
-        self.handler.iter_mut().for_each(|handler| handler.stored());
+        self.stage.handler.iter_mut().for_each(|handler| handler.stored());
+        // The position is stored soon after the last event, so an idle stage holds no large buffers.
+        self.stage.release();
     }
 }

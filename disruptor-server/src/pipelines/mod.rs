@@ -15,6 +15,7 @@ use disruptor_engine::{Options, Stream};
 
 use self::directory_lock::DirectoryLock;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
+use crate::stages::crashes::CrashWatch;
 use crate::util::{lock, log};
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
@@ -101,6 +102,8 @@ pub(crate) trait Replicated: Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Pipelines {
     directory: PathBuf,
+    /// Dropped before the lock.
+    crashes: CrashWatch,
     lock: DirectoryLock,
     kinds: RwLock<StageKinds>,
     open: RwLock<BTreeMap<String, Arc<Hosted>>>,
@@ -129,6 +132,7 @@ impl Pipelines {
             ));
         }
         let lock = DirectoryLock::take(directory)?;
+        let crashes = kinds.watch_crashes(directory);
         let (mut open, mut failed) = (BTreeMap::new(), BTreeMap::new());
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
@@ -150,6 +154,7 @@ impl Pipelines {
         }
         Ok(Self {
             directory: directory.to_owned(),
+            crashes,
             lock,
             kinds: RwLock::new(kinds),
             open: RwLock::new(open),
@@ -408,6 +413,7 @@ impl Pipelines {
             busy.extend(hosted.pipeline.stop(left).into_iter().map(|stage| format!("{name}/{stage}")));
             hosted.pipeline.stream().clone().close();
         }
+        self.crashes.close();
         self.lock.release();
         busy
     }

@@ -186,6 +186,10 @@ pub(super) fn pass_all() -> Recipe {
 struct Own(Box<dyn Stage>);
 
 impl Handler for Own {
+    fn copies_events(&self) -> bool {
+        false
+    }
+
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.0.handle(event) {
             Ok(Verdict::Pass) => Ok(Taken::Passed),

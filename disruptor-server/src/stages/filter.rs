@@ -54,11 +54,22 @@ impl Handler for Pure {
         MAX_BATCH_EVENTS
     }
 
+    fn views(&mut self) -> &mut [View] {
+        std::slice::from_mut(&mut self.view)
+    }
+
+    fn copies_events(&self) -> bool {
+        false
+    }
+
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        match self.view.pass(event) {
+        let passage = self.view.pass(event);
+        self.view.free_large_result();
+        match passage {
             Passage::Passed => Ok(Taken::Passed),
             Passage::Stopped(_) => Ok(Taken::Filtered),
-            Passage::Failed(_, reason) => Err(Failure::Event(reason)),
+            Passage::Failed(_, reason) | Passage::TooLarge(_, reason) => Err(Failure::Event(reason)),
+            Passage::Interrupted => Ok(Taken::Deferred),
         }
     }
 }

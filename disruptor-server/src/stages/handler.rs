@@ -7,6 +7,8 @@ use std::time::Duration;
 pub(crate) use disruptor_engine::supervise::{Failure, Taken};
 use disruptor_engine::{BoxError, Event, Outcome, Sequence};
 
+use super::view::View;
+
 /// A stage that handles events in batches.
 pub(crate) trait Handler: Send {
     /// Returns the maximum number of events in a batch.
@@ -17,6 +19,21 @@ pub(crate) trait Handler: Send {
     /// Whether the batch is large enough already.
     fn is_full(&self) -> bool {
         false
+    }
+
+    /// Returns the handler's own filters, so that they can be limited and stopped.
+    fn views(&mut self) -> &mut [View] {
+        &mut []
+    }
+
+    /// Whether the handler copies the events of a batch. The copies count against the memory budget.
+    fn copies_events(&self) -> bool {
+        true
+    }
+
+    /// Frees the memory of the last batch, which has finished or failed.
+    fn release(&mut self) {
+        self.begin();
     }
 
     /// Begins a batch. If the previous batch failed, its events are redelivered.

@@ -7,9 +7,11 @@
 //! | `handler` | what a running stage implements |
 //! | `permissions`, `targets` | what the operator allows |
 //! | `neighbours`, `deliveries` | what pipelines publish to each other |
-//! | `view` | events as they look downstream of filters and maps |
+//! | `crashes` | isolates the events and stages that end the process |
+//! | `view`, `reader` | events as they look downstream of filters and maps |
 
 mod check;
+pub(crate) mod crashes;
 mod custom;
 mod deliveries;
 mod exec;
@@ -20,6 +22,7 @@ mod http;
 mod nats;
 mod neighbours;
 mod permissions;
+pub(crate) mod reader;
 mod route;
 mod targets;
 pub(crate) mod view;
@@ -90,6 +93,7 @@ pub(crate) struct Environment {
     pub(crate) permissions: Arc<Permissions>,
     pub(crate) neighbours: Arc<Neighbours>,
     pub(crate) memory: disruptor_engine::memory::Budget,
+    pub(crate) crashes: Arc<crashes::Crashes>,
     /// True while examples run. Stages then have no side effects, so they need no permissions.
     pub(crate) is_dry_run: bool,
 }

@@ -17,9 +17,8 @@ const MAX_BATCH_EVENTS: usize = 1_024;
 /// Chooses the pipeline for each event.
 #[derive(Clone, Debug)]
 struct Router {
-    when: View,
-    /// Returns the value that is looked up in `cases`.
-    by: Option<View>,
+    /// `when`, and `by`, which returns the value that is looked up in `cases`. A missing filter is empty.
+    views: [View; 2],
     cases: BTreeMap<String, String>,
     otherwise: Option<String>,
 }
@@ -50,8 +49,8 @@ impl<'a> Kind<'a> for &'a RouteStage {
             let compiled = PureStage::compile(context.name, text.as_ref()?, is_map);
             Some(View::new(vec![compiled.expect("the filter was checked")]))
         };
-        let (when, by) = (view(&self.when, false).unwrap_or_default(), view(&self.by, true));
-        let router = Router { when, by, cases: self.cases.clone(), otherwise: self.to.clone() };
+        let views = [view(&self.when, false), view(&self.by, true)].map(Option::unwrap_or_default);
+        let router = Router { views, cases: self.cases.clone(), otherwise: self.to.clone() };
         let (neighbours, source) = (Arc::clone(&context.environment.neighbours), context.source());
         Recipe::new(move || {
             let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
@@ -69,27 +68,42 @@ impl<'a> Kind<'a> for &'a RouteStage {
     }
 }
 
-impl Router {
-    fn choose(&mut self, event: &Event<'_>) -> Result<Option<&str>, Failure> {
-        match self.when.pass(event) {
-            Passage::Passed => {}
-            Passage::Stopped(_) => return Ok(None),
-            Passage::Failed(_, reason) => return Err(Failure::Event(format!("`when`: {reason}"))),
+/// Why a router has chosen no pipeline.
+enum Unrouted {
+    Unmatched,
+    Interrupted,
+    Failed(String),
+}
+
+/// Returns whether a filter of a router has passed the event.
+fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unrouted> {
+    match view.pass(event) {
+        Passage::Passed => Ok(true),
+        Passage::Stopped(_) => Ok(false),
+        Passage::Failed(_, reason) | Passage::TooLarge(_, reason) => {
+            Err(Unrouted::Failed(format!("`{key}`: {reason}")))
         }
-        let Some(by) = &mut self.by else { return Ok(self.otherwise.as_deref()) };
-        let found = match by.pass(event) {
-            Passage::Passed => {
-                let value = by.see(*event);
-                // A string is looked up without its quotes.
-                match serde_json::from_slice::<String>(value.payload()) {
-                    Ok(text) => self.cases.get(&text),
-                    Err(_) => str::from_utf8(value.payload()).ok().and_then(|text| self.cases.get(text)),
-                }
-            }
-            Passage::Stopped(_) => None,
-            Passage::Failed(_, reason) => return Err(Failure::Event(format!("`by`: {reason}"))),
-        };
-        Ok(found.or(self.otherwise.as_ref()).map(String::as_str))
+        Passage::Interrupted => Err(Unrouted::Interrupted),
+    }
+}
+
+impl Router {
+    fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
+        let [when, by] = &mut self.views;
+        if !passes("when", when, event)? {
+            return Err(Unrouted::Unmatched);
+        }
+        let mut found = None;
+        if !by.is_empty() && passes("by", by, event)? {
+            let value = by.see(*event);
+            // A string is looked up without its quotes.
+            found = match serde_json::from_slice::<String>(value.payload()) {
+                Ok(text) => self.cases.get(&text),
+                Err(_) => str::from_utf8(value.payload()).ok().and_then(|text| self.cases.get(text)),
+            };
+            by.free_large_result();
+        }
+        found.or(self.otherwise.as_ref()).map(String::as_str).ok_or(Unrouted::Unmatched)
     }
 }
 
@@ -111,11 +125,17 @@ impl Handler for Route {
         self.deliveries.clear();
     }
 
+    fn views(&mut self) -> &mut [View] {
+        &mut self.router.views
+    }
+
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        if let Some(target) = self.router.choose(event)?
-            && !self.deliveries.has_delivered(target, event.sequence)
-        {
-            self.deliveries.add(target, event, None);
+        match self.router.choose(event) {
+            Ok(target) if self.deliveries.has_delivered(target, event.sequence) => {}
+            Ok(target) => self.deliveries.add(target, event, None),
+            Err(Unrouted::Unmatched) => {}
+            Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
+            Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),
         }
         Ok(Taken::Passed)
     }

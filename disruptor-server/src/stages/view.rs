@@ -2,11 +2,27 @@
 
 use std::mem;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_api::Problem;
-use disruptor_engine::{ConsumeError, Consumer, Event, Sequence};
-use disruptor_filter::{CompileError, Metadata, Program};
+use disruptor_cluster::unblock;
+use disruptor_engine::memory::{Account, Reservation, Use};
+use disruptor_engine::{Consumer, Event};
+use disruptor_filter::{Allowance, CompileError, ErrorKind, Metadata, Program, StopCheck};
+
+/// The memory that a filter may use without a reservation. Ordinary events need much less, so they never take
+/// the budget's lock.
+const UNRESERVED_BYTES: usize = 256 << 10;
+
+/// A filter that needs more memory runs again with a grant that is larger by this factor.
+const GRANT_FACTOR: usize = 8;
+
+/// Every server grants a filter's whole memory limit for an event of this size, however small its budget is.
+const USUAL_EVENT_BYTES: usize = 1 << 20;
+
+/// How often a thread that waits for memory checks whether it must stop.
+pub(crate) const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A filter or a map.
 #[derive(Clone, Debug)]
@@ -46,10 +62,15 @@ pub(crate) enum Passage {
     Stopped(usize),
     /// The stage with this index failed on the event.
     Failed(usize, String),
+    /// The stage with this index needs more memory than this server's budget allows. Unlike the other
+    /// results, this result may differ on another server.
+    TooLarge(usize, String),
+    /// The view's stop check ended the evaluation, so the event is undecided.
+    Interrupted,
 }
 
 /// Filters and maps in their order.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct View {
     stages: Vec<PureStage>,
     has_maps: bool,
@@ -57,11 +78,60 @@ pub(crate) struct View {
     data: String,
     /// The output buffer for a map whose input is `data`.
     spare: String,
+    allowance: Allowance,
+    /// The size of the event as it was published, if the view gets the output of upstream maps.
+    published_bytes: Option<usize>,
+    /// Held only while a filter runs. A view never waits while it holds memory, so views can't deadlock.
+    memory: Reservation,
+    /// The grant that the current event is waiting for.
+    wanted_bytes: Option<usize>,
+}
+
+/// A clone has the same stages, but no account and no stop check.
+impl Clone for View {
+    fn clone(&self) -> Self {
+        Self::new(self.stages.clone())
+    }
+}
+
+impl Default for View {
+    fn default() -> Self {
+        Self::new(Vec::new())
+    }
 }
 
 impl View {
     pub(crate) fn new(stages: Vec<PureStage>) -> Self {
-        Self { has_maps: stages.iter().any(|stage| stage.is_map), stages, ..Self::default() }
+        Self {
+            has_maps: stages.iter().any(|stage| stage.is_map),
+            stages,
+            data: String::new(),
+            spare: String::new(),
+            allowance: Allowance::new(0),
+            published_bytes: None,
+            memory: Account::default().empty(Use::Filters),
+            wanted_bytes: None,
+        }
+    }
+
+    /// Counts the memory of the filters against an account.
+    pub(crate) fn charge_to(&mut self, account: &Account) {
+        self.memory = account.empty(Use::Filters);
+    }
+
+    /// Interrupts long evaluations, and waits for memory, once `check` returns true.
+    pub(crate) fn stop_when(&mut self, check: StopCheck) {
+        self.allowance.stop = Some(check);
+    }
+
+    /// Sets the size that the next event had when it was published. The limits of a filter depend on that
+    /// size, and must be the same for the stage and for its readers.
+    pub(crate) fn set_published_bytes(&mut self, bytes: usize) {
+        self.published_bytes = Some(bytes);
+    }
+
+    pub(crate) fn has_maps(&self) -> bool {
+        self.has_maps
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -73,18 +143,116 @@ impl View {
         &self.stages[index].name
     }
 
-    /// Runs an event through all stages. [`see`](Self::see) then returns the event as downstream stages see
-    /// it.
+    /// Runs an event through all stages, and blocks if they must wait for memory. [`see`](Self::see) then
+    /// returns the event as downstream stages see it.
+    #[inline]
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
+        if self.stages.is_empty() {
+            return Passage::Passed;
+        }
+        loop {
+            if let Some(passage) = self.try_pass(event) {
+                return passage;
+            }
+            if !self.reserve() {
+                return Passage::Interrupted;
+            }
+        }
+    }
+
+    /// Like [`pass`](Self::pass), but returns `None` instead of waiting for memory. The caller then reserves
+    /// the memory, and tries the same event again.
+    pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
+        self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
+        // A large event would usually exceed the smallest grant.
+        let mut grant = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
+        loop {
+            if grant > UNRESERVED_BYTES {
+                grant = grant.min(self.max_grant());
+                if !self.memory.try_resize(grant) {
+                    self.wanted_bytes = Some(grant);
+                    return None;
+                }
+            }
+            self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
+            let passage = self.apply(event);
+            if passage != Passage::Passed {
+                self.free_large_result();
+            }
+            self.memory.resize(0);
+            if !matches!(passage, Passage::TooLarge(..)) || grant >= self.max_grant() {
+                return Some(passage);
+            }
+            grant = self.allowance.granted_bytes * GRANT_FACTOR;
+        }
+    }
+
+    /// Returns the filter's memory limit, or half of the server's budget if a large event raises the limit
+    /// above that.
+    fn max_grant(&self) -> usize {
+        let share = self.memory.account().share(Use::Filters).saturating_mul(2);
+        self.allowance.max_memory_bytes().min(share.max(Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes()))
+    }
+
+    /// Blocks until the memory that [`try_pass`](Self::try_pass) wanted is reserved. Returns false if the
+    /// view was stopped first.
+    pub(crate) fn reserve(&mut self) -> bool {
+        while !self.memory.resize_within(self.wanted_bytes.unwrap_or(0), STOP_CHECK_INTERVAL) {
+            if self.allowance.stop.as_ref().is_some_and(|must_stop| must_stop()) {
+                self.wanted_bytes = None;
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Like [`reserve`](Self::reserve), for an async task.
+    pub(crate) async fn reserve_async(&mut self) {
+        self.memory.resize_async(self.wanted_bytes.unwrap_or(0)).await;
+    }
+
+    /// Runs the consumer's current event through all stages without blocking the task's thread for long.
+    /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
+    pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
+        struct StopOnDrop(Arc<AtomicBool>);
+        impl Drop for StopOnDrop {
+            fn drop(&mut self) {
+                // Relaxed: the flag guards no other data.
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+
+        // A quick filter finishes before its first stop check.
+        self.stop_when(Arc::new(|| true));
+        let mut passage = self.try_pass(&consumer.current().ok()?).filter(|it| *it != Passage::Interrupted);
+        let stop = StopOnDrop(Arc::default());
+        let is_dropped = Arc::clone(&stop.0);
+        self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
+        loop {
+            if let Some(passage) = passage {
+                return Some((self, passage));
+            }
+            // The reservation also limits the number of threads.
+            self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
+            self.reserve_async().await;
+            (passage, self, consumer) = unblock(move || {
+                let passage = self.try_pass(&consumer.current().expect("it was decoded before"));
+                (passage, self, consumer)
+            })
+            .await;
+        }
+    }
+
+    fn apply(&mut self, event: &Event<'_>) -> Passage {
         // Each stage reads the JSON that the last map wrote, exactly as the stage's own thread did.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };
             let (program, metadata) = (&stage.program, &stage.metadata(event));
             let passes = if stage.is_map {
-                program.map(data, metadata, &mut self.spare)
+                program.map_within(data, metadata, &mut self.spare, &mut self.allowance)
             } else {
-                program.passes(data, metadata)
+                program.passes_within(data, metadata, &mut self.allowance)
             };
             match passes {
                 Ok(true) if stage.is_map => {
@@ -93,7 +261,16 @@ impl View {
                 }
                 Ok(true) => {}
                 Ok(false) => return Passage::Stopped(index),
-                Err(error) => return Passage::Failed(index, error.to_string()),
+                Err(error) => {
+                    return match error.kind() {
+                        ErrorKind::Stopped => Passage::Interrupted,
+                        ErrorKind::NeedsMemory => {
+                            let help = "which is all that this server grants; raise `server.memory`";
+                            Passage::TooLarge(index, format!("{error}, {help}"))
+                        }
+                        _ => Passage::Failed(index, error.to_string()),
+                    };
+                }
             }
         }
         Passage::Passed
@@ -103,74 +280,70 @@ impl View {
     pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
         if self.has_maps { event.with_payload(self.data.as_bytes()) } else { event }
     }
+
+    /// Returns the size of the buffers for the output of the maps.
+    pub(crate) fn result_bytes(&self) -> usize {
+        self.data.capacity() + self.spare.capacity()
+    }
+
+    pub(crate) fn free_result(&mut self) {
+        (self.data, self.spare) = Default::default();
+    }
+
+    /// Frees the output of the maps if it is large. Call this once the event has been used.
+    #[inline]
+    pub(crate) fn free_large_result(&mut self) {
+        if self.result_bytes() > UNRESERVED_BYTES {
+            self.free_result();
+        }
+    }
 }
 
-/// Reads a pipeline's events as they appear downstream of a stage.
-#[derive(Debug)]
-pub struct Reader {
-    consumer: Consumer,
-    view: View,
-    hides_service_entries: bool,
-}
+#[cfg(test)]
+mod tests {
+    use disruptor_engine::memory::Budget;
+    use disruptor_engine::{Start, Stream};
 
-impl Reader {
-    pub(crate) fn new(consumer: Consumer, view: View) -> Self {
-        Self { consumer, view, hides_service_entries: false }
+    use super::*;
+
+    fn with_event(data: &str, test: impl FnOnce(&Event<'_>)) {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        stream.publisher().publish(data).expect("published").wait().expect("committed");
+        test(&stream.consumer(Start::First).next().expect("readable").expect("an event"));
     }
 
-    /// Chooses whether to omit the entries that a service writes to its own log, such as timer ticks.
-    pub(crate) fn without_service_entries(self, hides_service_entries: bool) -> Self {
-        Self { hides_service_entries, ..self }
+    fn view(filter: &str, budget: &Budget) -> View {
+        let mut view = View::new(vec![PureStage::compile("a", filter, true).expect("valid")]);
+        view.charge_to(&budget.account("orders"));
+        view
     }
 
-    /// Whether [`try_next`](Self::try_next) applies filters or maps, which may take a while.
-    #[must_use]
-    pub fn has_filters(&self) -> bool {
-        !self.view.is_empty()
+    #[test]
+    fn a_greedy_filter_waits_for_the_budget_while_a_modest_filter_runs() {
+        with_event("1000000", |event| {
+            let budget = Budget::new(64 << 20);
+            let other = budget.account("other").charge(Use::Filters, 16 << 20);
+            assert_eq!(view(". + 1", &budget).try_pass(event), Some(Passage::Passed));
+            let mut greedy = view("\"0\" * . | utf8bytelength", &budget);
+            assert_eq!(greedy.try_pass(event), None);
+            greedy.stop_when(Arc::new(|| true));
+            assert_eq!(greedy.pass(event), Passage::Interrupted);
+            drop(other);
+            let _ = budget.take_peak_bytes();
+            assert_eq!(greedy.pass(event), Passage::Passed);
+            assert_eq!(greedy.see(*event).payload(), b"1000000");
+            assert_eq!((budget.take_peak_bytes(), budget.usage().total_bytes()), (2 << 20, 0));
+        });
     }
 
-    /// Returns the sequence of the next event.
-    #[must_use]
-    pub fn next_sequence(&self) -> Sequence {
-        self.consumer.next_sequence()
-    }
-
-    /// Returns the size of the reader's buffers.
-    pub(crate) fn held_bytes(&self) -> usize {
-        self.consumer.held_bytes() + self.view.data.capacity() + self.view.spare.capacity()
-    }
-
-    /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
-    pub(crate) fn release_memory(&mut self, repeats: bool) {
-        (self.view.data, self.view.spare) = Default::default();
-        if repeats { self.consumer.release_and_repeat() } else { self.consumer.release_memory() }
-    }
-
-    /// As [`Consumer::wait_async`].
-    ///
-    /// # Errors
-    /// As [`Consumer::next`].
-    pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
-        self.consumer.wait_async().await
-    }
-
-    /// Returns the next event that has passed the stage, if one is available.
-    ///
-    /// # Errors
-    /// As [`Consumer::next`].
-    pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        if self.view.is_empty() && !self.hides_service_entries {
-            return self.consumer.try_next();
-        }
-        loop {
-            let Some(event) = self.consumer.try_next()? else { return Ok(None) };
-            if self.hides_service_entries && disruptor_service::is_internal(&event) {
-                continue;
-            }
-            if self.view.pass(&event) == Passage::Passed {
-                break;
-            }
-        }
-        Ok(Some(self.view.see(self.consumer.current()?)))
+    #[test]
+    fn a_large_event_gets_no_more_than_the_server_can_grant() {
+        with_event("200000000", |event| {
+            let mut view = view("\"0\" * .", &Budget::new(64 << 20));
+            view.set_published_bytes(50 << 20);
+            let Passage::TooLarge(0, reason) = view.pass(event) else { panic!("another result") };
+            assert!(reason.contains("more than 96 MiB") && reason.contains("`server.memory`"), "{reason}");
+        });
     }
 }

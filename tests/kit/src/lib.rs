@@ -2,11 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod activity;
+mod fuzz;
 mod nats;
 mod waits;
 
 use std::net::TcpListener;
 
+pub use fuzz::fuzz;
 pub use nats::Nats;
 pub use waits::{LONG, Patience, skip, until, wait, within};
 

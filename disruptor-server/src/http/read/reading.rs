@@ -21,6 +21,7 @@ use crate::http::problem::Failure;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::{Deletion, Hosted, Instance};
+use crate::stages::reader::Polled;
 
 /// The maximum time that a connection stays silent. Proxies close idle connections, nginx for example after a
 /// minute.
@@ -90,13 +91,15 @@ impl Reading {
     pub(super) fn new(
         app: &App,
         hosted: &Hosted,
-        consumer: Reader,
+        mut consumer: Reader,
         writer: Writer,
         (follows, limit): (bool, u64),
         outlet: Outlet,
     ) -> Self {
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (stops, deletion) = (app.stops(), hosted.deletion.clone());
+        consumer.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
         Self {
             consumer,
             writer,
@@ -195,7 +198,7 @@ impl Reading {
             _ = self.stops.wait_for(|stops| *stops) => return Some(Step::End(End::Stopping)),
             _ = self.ticks.tick() => {
                 self.has_sent_since_tick = !self.has_sent_since_tick;
-                return self.has_sent_since_tick.then_some(Step::Heartbeat);
+                return (self.has_sent_since_tick && self.partial.is_none()).then_some(Step::Heartbeat);
             }
             () = expired, if limit.is_some() => {
                 is_expired = true;
@@ -259,9 +262,13 @@ impl Reading {
         };
         if partial.rest.is_empty() {
             let mut buffer = BytesMut::new();
-            if self.fill(&mut buffer, 1) != Some((partial.sequence, 0)) || buffer.len() <= partial.sent_bytes
-            {
-                // Retention has removed the event, or a filter has exceeded a limit this time.
+            let filled = self.fill(&mut buffer, 1);
+            if self.consumer.is_busy() {
+                self.partial = Some(partial);
+                return Bytes::new();
+            }
+            if filled != Some((partial.sequence, 0)) || buffer.len() <= partial.sent_bytes {
+                // Retention has removed the event.
                 (self.end, self.partial) = (Some(End::Closed), Some(partial));
                 return Bytes::new();
             }
@@ -285,9 +292,13 @@ impl Reading {
                 self.end = Some(End::Complete);
                 break;
             }
-            let event = match self.consumer.try_next() {
-                Ok(Some(event)) => event,
-                Ok(None) => {
+            let event = match self.consumer.poll() {
+                Ok(Polled::Event(event)) => event,
+                Ok(Polled::Busy) => {
+                    self.end = self.deletion.has_begun().then(|| self.explain(None));
+                    break;
+                }
+                Ok(Polled::Empty) => {
                     // Without `follow`, reading ends at the position of the `after` stage.
                     self.end = self.until.map(|_| End::Complete);
                     break;

@@ -153,6 +153,11 @@ impl Handler for Exec {
         self.lines.len() >= MAX_BATCH_BYTES
     }
 
+    fn release(&mut self) {
+        self.begin();
+        self.lines = BytesMut::new();
+    }
+
     fn begin(&mut self) {
         self.lines.clear();
         self.events.clear();

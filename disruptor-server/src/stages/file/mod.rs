@@ -228,6 +228,10 @@ impl Handler for Files {
         self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }
 
+    fn release(&mut self) {
+        self.buffer = BytesMut::new();
+    }
+
     fn begin(&mut self) {
         self.buffer.clear();
     }

@@ -195,6 +195,10 @@ impl Handler for Webhook {
         self.body.len() >= MAX_BATCH_BYTES
     }
 
+    fn release(&mut self) {
+        self.body = BytesMut::new();
+    }
+
     fn begin(&mut self) {
         self.body.clear();
         self.events = None;

@@ -1,0 +1,108 @@
+//! The file `.running`, which exists while a server runs. If the next server finds the file, the previous
+//! process didn't stop cleanly, and the file says what its stages were doing.
+//!
+//! Writes aren't synced, because they only have to survive the process. `docs/reference/formats.md` describes
+//! the layout.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use disruptor_engine::Sequence;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+const NAME: &str = ".running";
+const VERSION: u64 = 1;
+
+/// The size of the header and of each place.
+const RECORD_BYTES: usize = 24;
+
+/// Where the place of a fatal signal is written. The markers follow.
+pub(super) const FATAL_OFFSET: usize = RECORD_BYTES;
+
+/// The file is written in full at the start, so that later writes succeed on a full disk.
+const INITIAL_BYTES: usize = RECORD_BYTES * 170;
+
+/// A stage, identified by hashes so that a signal handler can copy it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StageId {
+    pub(super) pipeline: u64,
+    pub(super) stage: u64,
+}
+
+/// Returns the hash of a name. It is never zero, which marks an empty record.
+pub(super) fn hash(name: &str) -> u64 {
+    u64::from_le_bytes(*Sha256::digest(name).first_chunk().expect("it has 32 bytes")) | 1
+}
+
+/// What a stage was doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Place {
+    pub(super) id: StageId,
+    /// The event, or a negative number for an [activity](super::Activity) between events.
+    pub(super) sequence: Sequence,
+}
+
+fn encode(words: [u64; 3]) -> [u8; RECORD_BYTES] {
+    std::array::from_fn(|at| words[at / 8].to_le_bytes()[at % 8])
+}
+
+fn decode(record: &[u8; RECORD_BYTES]) -> [u64; 3] {
+    std::array::from_fn(|at| u64::from_le_bytes(record.as_chunks().0[at]))
+}
+
+impl Place {
+    pub(super) fn encode(self) -> [u8; RECORD_BYTES] {
+        encode([self.id.pipeline, self.id.stage, self.sequence.cast_unsigned()])
+    }
+
+    fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
+        let [pipeline, stage, sequence] = decode(record);
+        (pipeline != 0).then_some(Self { id: StageId { pipeline, stage }, sequence: sequence.cast_signed() })
+    }
+}
+
+/// What a process that didn't stop cleanly has left behind.
+#[derive(Debug, Default)]
+pub(super) struct Crash {
+    /// When that process started, in seconds since 1970.
+    pub(super) started: u64,
+    /// The number of consecutive crashes before that process started.
+    pub(super) earlier_crashes: u64,
+    /// The place whose thread raised a fatal signal or called `exit`.
+    pub(super) fatal: Option<Place>,
+    /// The places that had a marker.
+    pub(super) marked: Vec<Place>,
+}
+
+/// Returns the crash of the previous process, if there was one.
+pub(super) fn read(directory: &Path) -> Option<Crash> {
+    let bytes = fs::read(directory.join(NAME)).ok()?;
+    let [header, fatal, markers @ ..] = bytes.as_chunks().0 else { return Some(Crash::default()) };
+    let [VERSION, started, earlier_crashes] = decode(header) else { return Some(Crash::default()) };
+    let marked = markers.iter().filter_map(Place::decode).collect();
+    Some(Crash { started, earlier_crashes, fatal: Place::decode(fatal), marked })
+}
+
+/// Starts the file for this process.
+pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io::Result<File> {
+    // An existing file is overwritten in place, which needs no free space.
+    let file = File::options().write(true).create(true).truncate(false).open(directory.join(NAME))?;
+    let mut bytes = vec![0; INITIAL_BYTES];
+    bytes[..RECORD_BYTES].copy_from_slice(&encode([VERSION, started, earlier_crashes]));
+    file.write_all_at(&bytes, 0)?;
+    file.set_len(INITIAL_BYTES as u64)?;
+    Ok(file)
+}
+
+/// Sets or clears a marker. If the write fails, the next start just knows less about a crash.
+pub(super) fn mark(file: &File, slot: usize, place: Option<Place>) {
+    let offset = FATAL_OFFSET + (1 + slot) * RECORD_BYTES;
+    let _ = file.write_all_at(&place.map_or([0; RECORD_BYTES], Place::encode), offset as u64);
+}
+
+pub(super) fn remove(directory: &Path) {
+    let _ = fs::remove_file(directory.join(NAME));
+}

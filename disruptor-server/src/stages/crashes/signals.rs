@@ -1,0 +1,102 @@
+//! Records which event a thread was handling when that thread ended the process.
+//!
+//! `abort`, a stack overflow and a failed allocation all raise a signal on the thread that caused them, and
+//! `exit` runs its hooks on the calling thread. Until then, a stage only sets a thread-local variable.
+#![expect(unsafe_code, reason = "the standard library can't install a signal handler")]
+
+use std::cell::Cell;
+use std::ffi::{c_int, c_void};
+use std::fs::File;
+use std::marker::PhantomData;
+use std::os::fd::{AsRawFd, RawFd};
+use std::sync::{Once, OnceLock};
+use std::{mem, ptr};
+
+use super::log::{FATAL_OFFSET, Place};
+
+const FATAL_SIGNALS: [c_int; 6] =
+    [libc::SIGABRT, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP];
+
+/// The action that each signal had before. The handler calls it, so that Rust still reports a stack overflow.
+static PREVIOUS: [OnceLock<libc::sigaction>; FATAL_SIGNALS.len()] = [const { OnceLock::new() }; 6];
+
+thread_local! {
+    /// A constant initial value and the absence of a destructor make this safe to read in a signal handler.
+    static CURRENT: Cell<Option<(RawFd, Place)>> = const { Cell::new(None) };
+}
+
+/// While this value lives, a fatal signal on its thread writes a place to a file.
+pub(super) struct Attribution<'a>(PhantomData<(&'a File, *const ())>);
+
+impl<'a> Attribution<'a> {
+    #[inline]
+    pub(super) fn new(file: &'a File, place: Place) -> Self {
+        CURRENT.set(Some((file.as_raw_fd(), place)));
+        Self(PhantomData)
+    }
+}
+
+impl Drop for Attribution<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        CURRENT.set(None);
+    }
+}
+
+/// Installs the handlers, once for the whole process.
+pub(super) fn install() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        for (signal, previous) in FATAL_SIGNALS.into_iter().zip(&PREVIOUS) {
+            // SAFETY: all zeros is a valid `sigaction` with an empty mask, and both pointers are valid during
+            // the calls. The handler has the signature that `SA_SIGINFO` requires.
+            unsafe {
+                let mut action: libc::sigaction = mem::zeroed();
+                if libc::sigaction(signal, ptr::null(), &mut action) != 0 {
+                    continue;
+                }
+                let _ = previous.set(action);
+                action.sa_sigaction = on_signal as *const () as usize;
+                // After a stack overflow, only the thread's alternate stack is usable.
+                action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
+                libc::sigaction(signal, &action, ptr::null_mut());
+            }
+        }
+        // SAFETY: `record` takes no arguments, and doesn't unwind.
+        unsafe { libc::atexit(record) };
+    });
+}
+
+extern "C" fn record() {
+    let Some((file, place)) = CURRENT.get() else { return };
+    let bytes = place.encode();
+    // SAFETY: `pwrite` is async-signal-safe, and reads only `bytes`. The `Attribution` borrows the file, so
+    // the descriptor is still open.
+    unsafe { libc::pwrite(file, bytes.as_ptr().cast(), bytes.len(), FATAL_OFFSET as _) };
+}
+
+extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    // SAFETY: the kernel passes a valid `siginfo_t` to a handler that was installed with `SA_SIGINFO`.
+    let is_from_kill = cfg!(target_os = "linux") && unsafe { (*info).si_code } == 0;
+    // A signal from `kill`, such as that of systemd's watchdog, interrupts an arbitrary thread.
+    if !is_from_kill {
+        record();
+    }
+    let index = FATAL_SIGNALS.iter().position(|fatal| *fatal == signal);
+    let Some(previous) = index.and_then(|index| PREVIOUS[index].get()) else { return };
+    type WithInfo = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
+    // SAFETY: `sigaction` and `raise` are async-signal-safe. Any other value of `sa_sigaction` is a function
+    // whose signature `SA_SIGINFO` determines.
+    unsafe {
+        match previous.sa_sigaction {
+            libc::SIG_DFL | libc::SIG_IGN => {
+                libc::sigaction(signal, previous, ptr::null_mut());
+                libc::raise(signal);
+            }
+            handler if previous.sa_flags & libc::SA_SIGINFO != 0 => {
+                mem::transmute::<usize, WithInfo>(handler)(signal, info, context);
+            }
+            handler => mem::transmute::<usize, extern "C" fn(c_int)>(handler)(signal),
+        }
+    }
+}

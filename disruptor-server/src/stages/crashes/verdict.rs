@@ -1,0 +1,159 @@
+//! Decides what follows from a crash.
+//!
+//! Only a fatal signal on a stage's own thread can make an event a dead letter. A process that is killed
+//! leaves no such proof, because the kernel's OOM killer and an operator send the same signal. Repeated kills
+//! therefore only halt the stage, which loses nothing.
+
+use serde::{Deserialize, Serialize};
+
+use super::log::{Crash, Place};
+
+/// An event becomes a dead letter at this many fatal signals, if no other stage was running at the last one.
+/// A failed allocation can hit any thread, so one signal isn't enough.
+const SIGNALS_WHEN_ALONE: u32 = 2;
+
+/// The same, if another stage was running. A blocked stage may never get out of the way.
+const SIGNALS_AMONG_OTHERS: u32 = 3;
+
+/// A stage halts at this many fatal signals, whatever their events are.
+const MAX_STAGE_SIGNALS: u32 = 5;
+
+/// A stage pauses once the process has been killed this many times during the same event. After one more
+/// kill, the stage halts.
+const KILLS_BEFORE_PAUSE: u32 = 3;
+
+/// Crashes that are further apart than this are unrelated.
+pub(super) const RELATED_SECONDS: u64 = 3_600;
+
+/// What a stage does when it reaches the place of a crash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Verdict {
+    /// The stage has got past the place.
+    Cleared,
+    /// The stage tries again while no other stage runs.
+    Suspect,
+    /// Like `Suspect`, but the stage first waits and raises an alert.
+    Paused,
+    DeadLetter,
+    /// The stage waits for an operator.
+    Halted,
+}
+
+/// The crashes of one stage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The place of the last crash.
+    pub(super) place: Place,
+    pub(super) verdict: Verdict,
+    /// The fatal signals at this place.
+    pub(super) signals: u32,
+    /// The other crashes at this place.
+    pub(super) kills: u32,
+    /// The fatal signals at any place in this stage.
+    pub(super) stage_signals: u32,
+    /// When the last crash was noticed, in seconds since 1970.
+    pub(super) time: u64,
+}
+
+/// Drops the records that no longer matter.
+pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
+    records.retain(|record| {
+        let age = now.saturating_sub(record.time);
+        match record.verdict {
+            Verdict::Halted => true,
+            Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
+            // The stage may be stopped, or the server may have been down.
+            Verdict::Suspect | Verdict::Paused | Verdict::DeadLetter => age < 24 * RELATED_SECONDS,
+        }
+    });
+}
+
+/// Adds a crash to the records of the stages that were running.
+pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
+    let others = crash.marked.iter().filter(|place| crash.fatal.is_none_or(|fatal| fatal.id != place.id));
+    for &place in others.chain(&crash.fatal) {
+        let known = records.iter().position(|it| it.place.id == place.id).map(|at| records.swap_remove(at));
+        let stage_signals = known.as_ref().map_or(0, |known| known.stage_signals);
+        let (signals, kills) = known
+            .filter(|known| known.place == place && known.verdict != Verdict::Cleared)
+            .map_or((0, 0), |known| (known.signals, known.kills));
+        let is_culprit = crash.fatal == Some(place);
+        let (signals, stage_signals) =
+            (signals + u32::from(is_culprit), stage_signals + u32::from(is_culprit));
+        let kills = kills + u32::from(crash.fatal.is_none());
+        let needed = if crash.marked == [place] { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
+        let is_proven = is_culprit && signals >= needed;
+        let verdict = if is_proven && place.sequence >= 0 {
+            Verdict::DeadLetter
+        } else if is_proven || is_culprit && stage_signals >= MAX_STAGE_SIGNALS || kills > KILLS_BEFORE_PAUSE
+        {
+            Verdict::Halted
+        } else if kills == KILLS_BEFORE_PAUSE {
+            Verdict::Paused
+        } else {
+            Verdict::Suspect
+        };
+        records.push(Record { place, verdict, signals, kills, stage_signals, time: now });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::StageId;
+    use super::Verdict::*;
+    use super::*;
+
+    fn at(stage: u64, sequence: i64) -> Place {
+        Place { id: StageId { pipeline: 1, stage }, sequence }
+    }
+
+    /// Returns the verdict on one stage after each crash.
+    fn verdicts(stage: u64, crashes: &[(Option<Place>, &[Place])]) -> Vec<Verdict> {
+        let mut records = Vec::new();
+        let judge = |(fatal, marked): &(Option<Place>, &[Place])| {
+            judge(&mut records, &Crash { fatal: *fatal, marked: marked.to_vec(), ..Crash::default() }, 0);
+            records.iter().find(|it| it.place.id.stage == stage).map_or(Cleared, |it| it.verdict)
+        };
+        crashes.iter().map(judge).collect()
+    }
+
+    #[test]
+    fn a_second_signal_proves_guilt_only_if_the_stage_ran_alone() {
+        let (own, other) = (at(1, 7), at(2, 3));
+        assert_eq!(verdicts(1, &[(Some(own), &[]), (Some(own), &[own])]), [Suspect, DeadLetter]);
+        let both = [own, other];
+        let together = [(Some(own), &both[..]); 3];
+        assert_eq!(verdicts(1, &together), [Suspect, Suspect, DeadLetter]);
+        assert_eq!(verdicts(2, &together), [Suspect; 3]);
+    }
+
+    #[test]
+    fn kills_never_make_a_dead_letter() {
+        let marked = [at(1, 7)];
+        let kills = [(None, &marked[..]); 5];
+        assert_eq!(verdicts(1, &kills), [Suspect, Suspect, Paused, Halted, Halted]);
+        let progress: Vec<_> = (0..9).map(|sequence| [at(1, sequence)]).collect();
+        let kills: Vec<_> = progress.iter().map(|marked| (None, &marked[..])).collect();
+        assert_eq!(verdicts(1, &kills), [Suspect; 9]);
+    }
+
+    #[test]
+    fn a_stage_halts_if_it_crashes_on_many_events_or_between_events() {
+        let signals: Vec<_> = (0..5).map(|sequence| (Some(at(1, sequence)), &[][..])).collect();
+        assert_eq!(verdicts(1, &signals), [Suspect, Suspect, Suspect, Suspect, Halted]);
+        let start = at(1, -1);
+        assert_eq!(verdicts(1, &[(Some(start), &[]), (Some(start), &[start])]), [Suspect, Halted]);
+    }
+
+    #[test]
+    fn only_a_halt_never_expires() {
+        let record =
+            |verdict| Record { place: at(1, 7), verdict, signals: 1, kills: 0, stage_signals: 1, time: 0 };
+        let mut records = [Cleared, Suspect, DeadLetter, Halted].map(record).to_vec();
+        expire(&mut records, RELATED_SECONDS);
+        assert_eq!(records.len(), 3);
+        expire(&mut records, u64::MAX);
+        assert_eq!(records, [record(Halted)]);
+    }
+}

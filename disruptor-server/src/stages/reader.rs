@@ -1,0 +1,180 @@
+//! Reads a pipeline's events through its filters and maps.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use disruptor_engine::{ConsumeError, Consumer, Error, Event, Sequence};
+use disruptor_filter::StopCheck;
+
+use super::view::{Passage, View};
+
+/// How long a reader applies filters before its task can notice a disconnect, and lets other readers run.
+const TIME_SLICE: Duration = Duration::from_millis(20);
+
+/// The number of events between two reads of the clock.
+const CLOCK_INTERVAL_EVENTS: u32 = 8;
+
+/// Reads a pipeline's events as they appear downstream of a stage.
+#[derive(Debug)]
+pub struct Reader {
+    consumer: Consumer,
+    view: View,
+    hides_service_entries: bool,
+    /// Whether the consumer's current event still has to pass the view.
+    is_undecided: bool,
+    /// Whether the last poll returned [`Polled::Busy`].
+    is_busy: bool,
+    /// When the time slice began, and how many events it has had.
+    slice: Option<(Instant, u32)>,
+}
+
+/// The result of [`Reader::poll`].
+pub(crate) enum Polled<'a> {
+    Event(Event<'a>),
+    /// No event is available.
+    Empty,
+    /// More events may be available. Await [`Reader::wait_async`], and poll again.
+    Busy,
+}
+
+impl Reader {
+    pub(crate) fn new(consumer: Consumer, mut view: View) -> Self {
+        view.charge_to(consumer.memory());
+        Self {
+            consumer,
+            view,
+            hides_service_entries: false,
+            is_undecided: false,
+            is_busy: false,
+            slice: None,
+        }
+    }
+
+    /// Chooses whether to omit the entries that a service writes to its own log, such as timer ticks.
+    pub(crate) fn without_service_entries(self, hides_service_entries: bool) -> Self {
+        Self { hides_service_entries, ..self }
+    }
+
+    /// Makes [`poll`](Self::poll) return [`Polled::Busy`] in the middle of a long evaluation, once `check`
+    /// returns true.
+    pub(crate) fn stop_when(&mut self, check: StopCheck) {
+        self.view.stop_when(check);
+    }
+
+    /// Whether [`try_next`](Self::try_next) applies filters or maps, which may take a while.
+    #[must_use]
+    pub fn has_filters(&self) -> bool {
+        !self.view.is_empty()
+    }
+
+    /// Returns the sequence of the next event.
+    #[must_use]
+    pub fn next_sequence(&self) -> Sequence {
+        self.consumer.next_sequence() - Sequence::from(self.is_undecided)
+    }
+
+    /// As [`Consumer::wait_async`].
+    ///
+    /// # Errors
+    /// As [`Consumer::next`].
+    pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
+        self.slice = None;
+        if self.is_busy {
+            // The caller's loop would otherwise never return to the runtime.
+            tokio::task::yield_now().await;
+            self.view.reserve_async().await;
+            return Ok(true);
+        }
+        self.consumer.wait_async().await
+    }
+
+    /// Returns the next event that has passed the stage, if one is available. This blocks while a filter
+    /// waits for memory.
+    ///
+    /// # Errors
+    /// As [`Consumer::next`].
+    pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
+        if self.view.is_empty() && !self.hides_service_entries {
+            return self.consumer.try_next();
+        }
+        loop {
+            match self.advance()? {
+                Some(true) => return Ok(Some(self.view.see(self.consumer.current()?))),
+                Some(false) => return Ok(None),
+                None => _ = self.view.reserve(),
+            }
+        }
+    }
+
+    /// Like [`try_next`](Self::try_next), but never waits for memory, and returns after a time slice.
+    pub(crate) fn poll(&mut self) -> Result<Polled<'_>, ConsumeError> {
+        if self.view.is_empty() && !self.hides_service_entries {
+            return Ok(self.consumer.try_next()?.map_or(Polled::Empty, Polled::Event));
+        }
+        let found = self.advance();
+        self.is_busy = matches!(found, Ok(None));
+        Ok(match found? {
+            Some(true) => Polled::Event(self.view.see(self.consumer.current()?)),
+            Some(false) => Polled::Empty,
+            None => Polled::Busy,
+        })
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    /// Returns the size of the reader's buffers.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.consumer.held_bytes() + self.view.result_bytes()
+    }
+
+    /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
+    pub(crate) fn release_memory(&mut self, repeats: bool) {
+        self.view.free_result();
+        let repeats = repeats | std::mem::take(&mut self.is_undecided);
+        if repeats { self.consumer.release_and_repeat() } else { self.consumer.release_memory() }
+    }
+
+    /// Moves to the next event that passes, and returns whether there is one. Returns `None` if the search
+    /// was interrupted.
+    fn advance(&mut self) -> Result<Option<bool>, ConsumeError> {
+        loop {
+            if !self.is_undecided {
+                if self.is_slice_over() {
+                    return Ok(None);
+                }
+                let Some(event) = self.consumer.try_next()? else { return Ok(Some(false)) };
+                if self.hides_service_entries && disruptor_service::is_internal(&event) {
+                    continue;
+                }
+                self.is_undecided = true;
+            }
+            let is_passed = match self.view.try_pass(&self.consumer.current()?) {
+                None | Some(Passage::Interrupted) => return Ok(None),
+                // The stage passed the event under a larger budget, so the event must not be skipped.
+                Some(Passage::TooLarge(stage, reason)) => {
+                    let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
+                    let path = PathBuf::from(self.view.name(stage));
+                    return Err(Error::Io { action: "apply the stage", path, error }.into());
+                }
+                Some(passage) => passage == Passage::Passed,
+            };
+            self.is_undecided = false;
+            if is_passed {
+                return Ok(Some(true));
+            }
+        }
+    }
+
+    fn is_slice_over(&mut self) -> bool {
+        let (began, events) = self.slice.get_or_insert_with(|| (Instant::now(), 0));
+        *events += 1;
+        let is_over = events.is_multiple_of(CLOCK_INTERVAL_EVENTS) && began.elapsed() >= TIME_SLICE;
+        if is_over {
+            self.slice = None;
+        }
+        is_over
+    }
+}
