@@ -6,8 +6,8 @@ use std::time::Duration;
 use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
 
-use crate::ConsumeError;
 use crate::envelope::Event;
+use crate::{ConsumeError, Error};
 
 /// Reads a stream from any process, starting at any sequence, and then follows it live. A reader stores
 /// nothing, and never makes the writer wait.
@@ -45,6 +45,14 @@ impl Reader {
     pub fn open(directory: impl AsRef<Path>, from: Sequence) -> Result<Self, ConsumeError> {
         let follow = Follow::open(directory.as_ref().join("journal"), from)?;
         Ok(Self { follow, stored: Vec::new() })
+    }
+
+    /// Returns a [note](crate::Stream::save_note) of the stream in this directory.
+    ///
+    /// # Errors
+    /// Returns [`Error::Damaged`] or [`Error::Io`] if the note can't be read.
+    pub fn note(directory: impl AsRef<Path>, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        crate::registry::read_note(directory.as_ref(), name)
     }
 
     /// Waits up to `limit` for the next event. Returns `None` on a timeout.

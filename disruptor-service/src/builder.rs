@@ -1,7 +1,7 @@
 //! Configures and starts a service.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use disruptor_engine::Options;
@@ -10,6 +10,7 @@ use disruptor_journal::Sequence;
 use crate::config::Config;
 use crate::declaration::Declaration;
 use crate::error::Error;
+use crate::replay::Replay;
 use crate::service::Service;
 use crate::shared::Shared;
 use crate::snapshot::first_output;
@@ -116,6 +117,19 @@ impl<D: Declaration> Builder<D> {
         service.lead();
         service.attach(log, outputs)?;
         Ok(service)
+    }
+
+    /// Returns a tool that replays the log in a service's directory through this build.
+    #[must_use]
+    pub fn replay(self, directory: impl AsRef<Path>) -> Replay<D> {
+        let directory = directory.as_ref();
+        self.replay_streams(directory.join("log"), directory.join("outputs"))
+    }
+
+    /// Like [`replay`](Self::replay), for a log and an output stream in directories of their own.
+    #[must_use]
+    pub fn replay_streams(self, log: impl Into<PathBuf>, outputs: impl Into<PathBuf>) -> Replay<D> {
+        Replay { recipe: self.recipe, config: self.config, log: log.into(), outputs: outputs.into() }
     }
 
     /// Returns a service without streams, for a program that opens them and calls [`Service::attach`].

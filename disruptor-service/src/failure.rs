@@ -40,6 +40,8 @@ pub enum FailureKind {
     Version,
     /// A file can't be read or written, or a thread can't start. The service retries by itself.
     Storage,
+    /// A [replay](crate::Replay) can't read the entries that it needs.
+    Unreadable,
 }
 
 impl Failure {
@@ -83,6 +85,7 @@ impl Failure {
             }
             FailureKind::Version => "run a newer build",
             FailureKind::Storage => "the service retries automatically",
+            FailureKind::Unreadable => "check the directory and the sequence",
         }
     }
 }
@@ -91,6 +94,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.stage {
             Some(stage) => write!(f, "stage `{stage}` stopped the service")?,
+            None if self.kind == FailureKind::Unreadable => f.write_str("the replay can't start")?,
             None => f.write_str("the service stopped")?,
         }
         if let Some(sequence) = self.sequence {

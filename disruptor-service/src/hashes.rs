@@ -37,6 +37,11 @@ impl Hashes {
         Self { first, values: VecDeque::new(), recorded: first }
     }
 
+    /// Returns the first sequence that no record has covered.
+    pub(crate) fn first(&self) -> Sequence {
+        self.first
+    }
+
     fn end(&self) -> Sequence {
         self.first + self.values.len() as Sequence
     }

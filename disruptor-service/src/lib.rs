@@ -13,6 +13,7 @@
 //! | `gate` | admits calls to the log, and remembers who waits for each reply |
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
 //! | `run`, `shared` | the threads that recover, feed and supervise the ring |
+//! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
 
 mod builder;
 mod collector;
@@ -28,15 +29,18 @@ mod fields;
 mod gate;
 mod hashes;
 mod json;
+mod machine;
 mod outputs;
 mod pending;
 mod ports;
+mod replay;
 mod replies;
 mod request;
 mod run;
 mod sequencer;
 mod service;
 mod shared;
+pub mod simulation;
 mod slot;
 mod snapshot;
 mod stages;
@@ -57,8 +61,10 @@ pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
 pub use pending::{Answer, Pending};
+pub use replay::{Difference, Replay, StateAt, Verification};
 pub use request::Request;
 pub use service::Service;
+pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
 pub use state::State;
 pub use status::{Phase, SnapshotStatus, Status};

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::{Message, Publisher, Receipt, Start, Stream};
+use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
 use disruptor_journal::Sequence;
 
 use crate::failure::Failure;
@@ -89,8 +89,7 @@ impl Written {
             let start = first.max(end - step);
             let (mut events, mut last) = (stream.consumer(Start::At(start)), None);
             while let Some(event) = events.try_next().map_err(unavailable)?.filter(|it| it.sequence < end) {
-                // A dead letter that was sent again is a copy of an old output, and has an id.
-                last = event.causation().filter(|_| event.id().is_none()).and_then(parse_causation).or(last);
+                last = parse_causation(&event).or(last);
             }
             if let Some((sequence, index)) = last {
                 return Ok(Self::UpTo(sequence, index));
@@ -108,7 +107,10 @@ impl Written {
     }
 }
 
-fn parse_causation(causation: &str) -> Option<(Sequence, u32)> {
+/// Returns the sequence and the index of an output, or `None` for any other event.
+pub(crate) fn parse_causation(event: &Event<'_>) -> Option<(Sequence, u32)> {
+    // A dead letter that was sent again is a copy of an old output, and has an id.
+    let causation = event.causation().filter(|_| event.id().is_none())?;
     let (sequence, index) = causation.strip_prefix(CAUSATION_PREFIX)?.split_once('/')?;
     Some((sequence.parse().ok()?, index.parse().ok()?))
 }

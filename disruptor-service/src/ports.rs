@@ -63,6 +63,12 @@ pub(crate) struct EffectPort {
     pub(crate) error: Mutex<Option<Failure>>,
 }
 
+impl EffectPort {
+    pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
+        Self { stage, position, error: Mutex::default(), is_unknown_to_leader: Flag::default() }
+    }
+}
+
 /// The values that exist once for each service, rather than once for each run.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {

@@ -245,6 +245,10 @@ impl Effect {
         let position = port.position.as_ref();
         loop {
             self.leads = self.ports.signals.leads.get();
+            if !self.leads && position.is_none() {
+                // A replay or a simulated standby has no leader to wait for.
+                self.next = sequence + 1;
+            }
             // A new effect starts with the first call after a replica with that effect takes over.
             if !self.leads && port.is_unknown_to_leader.get() {
                 position.inspect(|position| position.advance(sequence + 1));

@@ -32,6 +32,11 @@ impl Timers {
         self.queue.len()
     }
 
+    /// Returns the id and the due time of each timer.
+    pub(crate) fn list(&self) -> &BTreeMap<u64, u64> {
+        &self.due_by_id
+    }
+
     pub(crate) fn due(&self, id: u64) -> Option<u64> {
         self.due_by_id.get(&id).copied()
     }

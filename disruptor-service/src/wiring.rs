@@ -7,6 +7,7 @@ use disruptor_pipeline::producers::{Producer, ProducerTypes};
 use disruptor_pipeline::{Batch, HandlerResult, JoinError, Monitor, Running, SpawnError};
 
 use crate::collector::{Collector, Setup};
+use crate::config::Config;
 use crate::context::Context;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
@@ -36,7 +37,7 @@ impl<D: Declaration> Recipe<D> {
     }
 
     /// Creates the stages for one thread.
-    pub fn inline(&self, wiring: &mut Wiring<D>) -> Result<Inline<D>, Failure> {
+    pub(crate) fn inline(&self, wiring: &mut Wiring<D>) -> Result<Inline<D>, Failure> {
         (self.inline)(wiring)
     }
 }
@@ -56,6 +57,18 @@ pub struct Wiring<D: Declaration> {
 }
 
 impl<D: Declaration> Wiring<D> {
+    pub(crate) fn new(
+        ports: Arc<Ports>,
+        first: i64,
+        states: Option<Vec<Saved>>,
+        config: &Config,
+        decisions: Decisions,
+        max_output_bytes: usize,
+    ) -> Self {
+        let new_stages = config.new_stages.clone();
+        Self { ports, first, states, new_stages, decisions, max_output_bytes, collector: None }
+    }
+
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
     pub fn plain(&mut self, stage: usize) -> Plain {
         Plain { name: D::STAGES[stage].name, ports: Arc::clone(&self.ports) }

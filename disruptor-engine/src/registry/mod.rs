@@ -211,13 +211,7 @@ impl Named {
 
     /// Returns the saved state, and the first event that it doesn't include.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-        let path = self.snapshot_path();
-        let Some(mut contents) = files::read(&path)? else { return Ok(None) };
-        let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
-            return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
-        };
-        contents.drain(..8);
-        Ok(Some((next, contents)))
+        load_snapshot(self.snapshot_path())
     }
 
     /// Returns the first event that the consumer may need after a restart.
@@ -270,6 +264,22 @@ impl Named {
         }
         Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
     }
+}
+
+fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
+    let Some(mut contents) = files::read(&path)? else { return Ok(None) };
+    let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
+        return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
+    };
+    contents.drain(..8);
+    Ok(Some((next, contents)))
+}
+
+/// Reads a note without opening its stream.
+pub(crate) fn read_note(stream: &Path, name: &str) -> Result<Option<Vec<u8>>, Error> {
+    let name = format!("{NOTE_PREFIX}{name}");
+    check_name(&name)?;
+    Ok(load_snapshot(stream.join("consumers").join(name).join(SNAPSHOT))?.map(|(_, note)| note))
 }
 
 type ByName = BTreeMap<String, Arc<Named>>;

@@ -15,7 +15,7 @@ use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
 use crate::failure::Failure;
 use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
-use crate::ports::{EffectPort, Flag, Ports};
+use crate::ports::{EffectPort, Ports};
 use crate::replies::Replies;
 use crate::sequencer::{Cursor, Sequencer, check_version};
 use crate::shared::{RunHandle, Shared, Streams};
@@ -73,15 +73,10 @@ pub(super) fn start<D: Declaration>(
         accepted_below,
         max_entry_bytes: log.max_event_bytes(),
     };
-    let mut wiring = Wiring {
-        ports: Arc::clone(&ports),
-        first: cursor.next,
-        states,
-        new_stages: config.new_stages.clone(),
-        decisions,
-        max_output_bytes: outputs.max_event_bytes().saturating_sub(ENVELOPE_BYTES),
-        collector: Some(collector),
-    };
+    let max_output_bytes = outputs.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
+    let mut wiring =
+        Wiring::new(Arc::clone(&ports), cursor.next, states, config, decisions, max_output_bytes);
+    wiring.collector = Some(collector);
     let launched = catch(|| (lock(&shared.recipe).launch)(&mut wiring));
     let Launched { feed, monitor, join } =
         launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))??;
@@ -128,12 +123,7 @@ fn effects<D: Declaration>(log: &Stream) -> Result<Vec<EffectPort>, Failure> {
     effects
         .map(|(stage, info)| {
             let position = log.position(&position_name(info.name), log.next_sequence());
-            Ok(EffectPort {
-                is_unknown_to_leader: Flag::default(),
-                stage,
-                position: Some(position.map_err(Failure::storage)?),
-                error: Mutex::default(),
-            })
+            Ok(EffectPort::new(stage, Some(position.map_err(Failure::storage)?)))
         })
         .collect()
 }

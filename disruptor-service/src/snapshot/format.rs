@@ -6,6 +6,7 @@ use crate::hashes;
 use crate::outputs::Produced;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
+use crate::timers::Timers;
 
 const FORMAT: u32 = 1;
 
@@ -22,6 +23,15 @@ pub(crate) struct Snapshot {
 pub(crate) struct Saved {
     pub(crate) stage: String,
     pub(crate) bytes: Vec<u8>,
+}
+
+impl Saved {
+    /// Returns the timers, and the bytes that [`State::save`](crate::State::save) has written.
+    pub(crate) fn split(&self) -> Option<(Timers, &[u8])> {
+        let mut fields = Fields(&self.bytes);
+        fields.u64()?;
+        Some((Timers::decode(&mut fields)?, fields.0))
+    }
 }
 
 impl Snapshot {

@@ -7,7 +7,7 @@ use super::Snapshot;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs::{Produced, Written};
 
-const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
+pub(crate) const NOTES: [&str; 2] = ["snapshot-0", "snapshot-1"];
 
 /// Returns the sequence at which a new output stream must start, for
 /// [`Options::first_sequence`](crate::Options::first_sequence). It is 0 unless retention has removed the start

@@ -135,8 +135,10 @@ fn stop_answers_the_calls_in_flight_and_rejects_later_ones() {
         let scratch = tempfile::tempdir().expect("a directory");
         let (release, released) = channel::<()>();
         let released = Arc::new(Mutex::new(released));
-        let notify =
-            move |_: &Reply, _| Ok(released.lock().expect("not poisoned").recv().unwrap_or_default());
+        let notify = move |_: &Reply, _| {
+            released.lock().expect("not poisoned").recv().expect_err("the test only drops the sender");
+            Ok(())
+        };
         let bank = bank_with(Build::default(), notify).start(&scratch).expect("started");
         let pending: Vec<_> = (0..200).map(|_| bank.send(&Add(1, 1)).expect("sent")).collect();
         drop(release);

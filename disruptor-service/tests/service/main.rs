@@ -6,4 +6,6 @@ mod context;
 mod effects;
 mod failures;
 mod recovery;
+mod replay;
+mod simulation;
 mod standby;

@@ -1,0 +1,139 @@
+//! The steps of a simulation, as values and as text.
+
+use std::fmt;
+use std::str::FromStr;
+
+use disruptor_journal::EncodeBuffer;
+
+use super::{Counterexample, Fault, Generator, Random};
+use crate::declaration::Declaration;
+use crate::machine::{parse_shown, show};
+
+/// The steps of one simulated history. As text, a case has one step on each line:
+///
+/// | step | what happens |
+/// |---|---|
+/// | `call INPUT` | a call with this encoded input, as text or as `0x` and hexadecimal digits |
+/// | `retry N` | a client retries the call that was made `N` calls ago |
+/// | `wait N` | `N` milliseconds of virtual time pass, and timers fire |
+/// | `outage N` | `N` milliseconds pass without a leader, so timers fire late |
+/// | `snapshot` | the leader writes a snapshot |
+/// | `crash N` | the leader restarts from the last snapshot, and repeats the effects of up to `N` entries |
+/// | `follow` | the standby catches up |
+/// | `failover N` | the standby takes over. Its clock is `N` milliseconds behind, and a new standby joins |
+/// | `upgrade` | the log switches to the next version, if the build has one |
+/// | `pause` | one second of real time passes, and then a new replica replays the whole log |
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Case(pub(super) Vec<Step>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Call(Vec<u8>),
+    Retry(u64),
+    Wait(u64),
+    Outage(u64),
+    Snapshot,
+    Crash(u64),
+    Follow,
+    Failover(u64),
+    Upgrade,
+    Pause,
+}
+
+impl Case {
+    /// Returns the number of steps.
+    #[must_use]
+    pub fn steps(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn pauses(&self) -> bool {
+        self.0.contains(&Step::Pause)
+    }
+
+    pub(super) fn generate<D: Declaration>(
+        random: &mut Random,
+        steps: usize,
+        pauses: bool,
+        generate: &mut Generator<D>,
+    ) -> Result<Self, Counterexample> {
+        let (mut case, mut buffer) = (Vec::new(), EncodeBuffer::new());
+        // Each case has its own time scale, from milliseconds to weeks, so that timers of any length both fire
+        // and get cancelled.
+        let max_millis = 10_u64.pow(random.number(1..10) as u32);
+        for _ in 0..steps {
+            case.push(match random.number(0..100) {
+                0..70 => {
+                    Step::Call(buffer.encode(&generate(random)).map(<[u8]>::to_vec).map_err(|error| {
+                        let description = format!("A generated input can't be encoded: {error}");
+                        Counterexample {
+                            fault: Fault::Encoding,
+                            description,
+                            seed: None,
+                            case: Self::default(),
+                        }
+                    })?)
+                }
+                70..74 => Step::Retry(random.number(0..20)),
+                74..82 => Step::Wait(random.number(1..max_millis)),
+                82..84 => Step::Outage(random.number(1..max_millis)),
+                84..89 => Step::Snapshot,
+                89..93 => Step::Crash(random.number(0..5)),
+                93..96 => Step::Follow,
+                96..99 => Step::Failover(random.number(0..max_millis.min(10_000))),
+                _ => Step::Upgrade,
+            });
+        }
+        case.extend(pauses.then_some(Step::Pause));
+        Ok(Self(case))
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|step| match step {
+            Step::Call(input) => writeln!(f, "call {}", show(input)),
+            Step::Retry(calls) => writeln!(f, "retry {calls}"),
+            Step::Wait(millis) => writeln!(f, "wait {millis}"),
+            Step::Outage(millis) => writeln!(f, "outage {millis}"),
+            Step::Snapshot => writeln!(f, "snapshot"),
+            Step::Crash(entries) => writeln!(f, "crash {entries}"),
+            Step::Follow => writeln!(f, "follow"),
+            Step::Failover(millis) => writeln!(f, "failover {millis}"),
+            Step::Upgrade => writeln!(f, "upgrade"),
+            Step::Pause => writeln!(f, "pause"),
+        })
+    }
+}
+
+impl FromStr for Case {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let step = |line: &str| {
+            let (word, rest) = line.split_once(' ').map_or((line, ""), |(word, rest)| (word, rest.trim()));
+            Some(match (word, rest.parse().ok()) {
+                ("call", _) => Step::Call(parse_shown(rest)?),
+                ("retry", calls) => Step::Retry(calls?),
+                ("wait", millis) => Step::Wait(millis?),
+                ("outage", millis) => Step::Outage(millis?),
+                ("crash", entries) => Step::Crash(entries?),
+                ("failover", millis) => Step::Failover(millis?),
+                _ if !rest.is_empty() => return None,
+                ("snapshot", _) => Step::Snapshot,
+                ("follow", _) => Step::Follow,
+                ("upgrade", _) => Step::Upgrade,
+                ("pause", _) => Step::Pause,
+                _ => return None,
+            })
+        };
+        let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty());
+        let error = |number, line| {
+            format!("line {number} of the case isn't a step: `{line}`; `Case` lists the steps")
+        };
+        lines
+            .map(|(number, line)| step(line).ok_or_else(|| error(number, line)))
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
+}

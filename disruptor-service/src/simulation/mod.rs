@@ -1,0 +1,225 @@
+//! Tests a service's determinism and invariants on one thread, with virtual time and without I/O.
+
+mod case;
+mod random;
+mod shrink;
+mod view;
+mod world;
+
+use std::fmt;
+use std::ops::Range;
+
+pub use case::Case;
+pub use random::Random;
+pub use view::View;
+use world::{Checks, World};
+
+use crate::builder::Builder;
+use crate::declaration::{Declaration, Keeps};
+use crate::state::State;
+
+/// How often [`Simulation::replay`] runs a case. A fault that depends on a `HashMap`'s order doesn't show in
+/// every run.
+const REPLAY_RUNS: usize = 64;
+
+type Generator<D> = dyn FnMut(&mut Random) -> <D as Declaration>::Input;
+
+/// Runs generated calls through a service's stages, with crashes, snapshots, failovers and retries.
+///
+/// Several replicas apply the same log. One replica never stops, and all others must produce the same replies,
+/// outputs and states. The first failure is shrunk to a short [`Case`]. `docs/library/testing-services.md` is
+/// the guide.
+#[must_use = "a simulation does nothing until you call `assert` or `run`"]
+pub struct Simulation<D: Declaration> {
+    checks: Checks<D>,
+    generate: Box<Generator<D>>,
+    seeds: Range<u64>,
+    steps: usize,
+    checks_clock: bool,
+}
+
+/// What a simulation has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The number of calls.
+    pub calls: u64,
+    /// The number of calls that were retried.
+    pub retries: u64,
+    /// The number of entries that were written to fire timers.
+    pub ticks: u64,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// The number of times that a replica was restarted or replaced.
+    pub restarts: u64,
+    /// The number of times that the standby took over.
+    pub failovers: u64,
+}
+
+/// The kinds of fault that a simulation finds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fault {
+    /// Two replicas that applied the same log from its start have different results.
+    Nondeterminism,
+    /// A replica that started from a snapshot has different results.
+    LostState,
+    /// One of your invariants doesn't hold.
+    Invariant,
+    /// A stage panicked or returned an error, or a state can't be saved or loaded.
+    Failure,
+    /// An input or a reply changes when it is encoded and decoded.
+    Encoding,
+}
+
+/// A fault, and the shortest case that was found to show it. Print it with `{}`.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counterexample {
+    /// The kind of fault.
+    pub fault: Fault,
+    /// What went wrong, and its likely causes.
+    pub description: String,
+    /// The seed of the original case, unless the case was [replayed](Simulation::replay).
+    pub seed: Option<u64>,
+    /// The steps that lead to the fault.
+    pub case: Case,
+}
+
+impl<D: Declaration> Simulation<D> {
+    /// `service` creates the service as your program does. It is called for every start of a replica, so that
+    /// replicas share nothing. `generate` creates the input of a call.
+    pub fn new(
+        service: impl Fn() -> Builder<D> + 'static,
+        generate: impl FnMut(&mut Random) -> D::Input + 'static,
+    ) -> Self {
+        let checks = Checks { service: Box::new(service), invariants: Vec::new(), probes: Vec::new() };
+        Self { checks, generate: Box::new(generate), seeds: 0..50, steps: 200, checks_clock: true }
+    }
+
+    /// Sets the seeds. Each seed generates one case. The default is `0..50`.
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        Self { seeds, ..self }
+    }
+
+    /// Sets the number of steps in a case. About 70 % of the steps are calls. The default is 200.
+    pub fn steps(self, steps: usize) -> Self {
+        Self { steps, ..self }
+    }
+
+    /// Saves one second of real time. By default, one case replays its log a second later, which finds stages
+    /// that read the clock in whole seconds.
+    pub fn without_clock_check(self) -> Self {
+        Self { checks_clock: false, ..self }
+    }
+
+    /// Adds a condition on a stage's state. It must hold after every entry and after every restart.
+    pub fn invariant<S: State, const STAGE: usize>(
+        self,
+        name: &str,
+        holds: impl Fn(&S) -> bool + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.check(name, move |view| holds(&view.state()))
+    }
+
+    /// Like [`invariant`](Self::invariant), for a condition that needs several states, or the latest call with
+    /// its reply and outputs.
+    pub fn check(mut self, name: &str, holds: impl Fn(&mut View<'_, D>) -> bool + 'static) -> Self {
+        self.checks.invariants.push((name.to_owned(), Box::new(holds)));
+        self
+    }
+
+    /// Adds a query whose result must be the same on all replicas. This finds a field that is missing from
+    /// `save` even if only queries read the field.
+    pub fn compare<S: State, T: fmt::Debug, const STAGE: usize>(
+        mut self,
+        name: &str,
+        query: impl Fn(&S) -> T + 'static,
+    ) -> Self
+    where
+        D: Keeps<S, STAGE>,
+    {
+        let probe = move |view: &mut View<'_, D>| {
+            view.workers().iter().map(|state| format!("{:?}", query(state))).collect::<Vec<_>>().join(", ")
+        };
+        self.checks.probes.push((name.to_owned(), Box::new(probe)));
+        self
+    }
+
+    /// Runs all cases.
+    ///
+    /// # Panics
+    /// Panics with the shrunk case if a case fails.
+    #[track_caller]
+    pub fn assert(self) -> Report {
+        match self.run() {
+            Ok(report) => report,
+            Err(counterexample) => panic!("{counterexample}"),
+        }
+    }
+
+    /// Runs all cases.
+    ///
+    /// # Errors
+    /// Returns the first fault, with a shrunk case.
+    pub fn run(mut self) -> Result<Report, Counterexample> {
+        let mut report = Report::default();
+        for seed in self.seeds.clone() {
+            // The slow check comes last, because a case without it shrinks better.
+            let pauses = self.checks_clock && seed + 1 == self.seeds.end;
+            let generated =
+                Case::generate::<D>(&mut Random::new(seed), self.steps, pauses, &mut self.generate);
+            let found = generated.and_then(|case| World::run(&self.checks, &case, &mut report));
+            if let Err(found) = found {
+                return Err(Counterexample { seed: Some(seed), ..shrink::shrink(&self.checks, found) });
+            }
+        }
+        Ok(report)
+    }
+
+    /// Runs one case, such as the text of a counterexample.
+    ///
+    /// # Errors
+    /// Returns the fault that the case shows.
+    ///
+    /// # Panics
+    /// Panics if the text isn't a [`Case`].
+    #[track_caller]
+    pub fn replay(&self, case: &str) -> Result<(), Counterexample> {
+        let case: Case = match case.parse() {
+            Ok(case) => case,
+            Err(error) => panic!("{error}"),
+        };
+        let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
+        (0..runs).try_for_each(|_| World::run(&self.checks, &case, &mut Report::default()))
+    }
+}
+
+impl fmt::Display for Counterexample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.description)?;
+        self.seed.iter().try_for_each(|seed| write!(f, "Seed {seed} found it. "))?;
+        write!(f, "Pass these steps to `Simulation::replay`:\n\n{}", self.case)
+    }
+}
+
+/// The same as `Display`, so that `unwrap` prints a case that can be copied.
+impl fmt::Debug for Counterexample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Counterexample {}
+
+impl<D: Declaration> fmt::Debug for Simulation<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation")
+            .field("seeds", &self.seeds)
+            .field("steps", &self.steps)
+            .finish_non_exhaustive()
+    }
+}

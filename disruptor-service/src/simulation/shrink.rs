@@ -1,0 +1,40 @@
+//! Removes the steps that a fault doesn't need.
+
+use super::world::{Checks, World};
+use super::{Case, Counterexample, Report};
+use crate::declaration::Declaration;
+
+/// How often a shorter case runs before it counts as passing, since a nondeterministic fault may not show.
+const RUNS: usize = 4;
+
+/// The maximum number of runs, which bounds the time of shrinking.
+const MAX_RUNS: usize = 20_000;
+
+/// What a run with a pause of real time counts as.
+const PAUSE_COST: usize = MAX_RUNS / 12;
+
+/// Removes ever smaller ranges of steps, for as long as the same kind of fault remains.
+pub(super) fn shrink<D: Declaration>(checks: &Checks<D>, mut found: Counterexample) -> Counterexample {
+    let (mut length, mut cost) = (found.case.steps().div_ceil(2), 0);
+    while length > 0 {
+        let (before, mut end) = (found.case.steps(), found.case.steps());
+        // A pause is the last step, and the fault needs it.
+        end = end.saturating_sub(usize::from(found.case.pauses()));
+        while end > 0 && cost < MAX_RUNS {
+            let start = end.saturating_sub(length);
+            let shorter = Case([&found.case.0[..start], &found.case.0[end..]].concat());
+            let runs = if shorter.pauses() { 1 } else { RUNS };
+            cost += if shorter.pauses() { PAUSE_COST } else { RUNS };
+            let mut faults =
+                (0..runs).filter_map(|_| World::run(checks, &shorter, &mut Report::default()).err());
+            if let Some(smaller) = faults.find(|smaller| smaller.fault == found.fault) {
+                found = smaller;
+            }
+            end = start.min(found.case.steps());
+        }
+        if length > 1 || found.case.steps() == before {
+            length /= 2;
+        }
+    }
+    found
+}

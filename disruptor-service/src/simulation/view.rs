@@ -1,0 +1,77 @@
+//! What an invariant can see.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use disruptor_journal::{Decode, Sequence};
+
+use crate::declaration::{Declaration, Keeps};
+use crate::machine::{Machine, Results};
+use crate::state::State;
+use crate::sync::time;
+
+/// A simulated replica just after an entry or a restart.
+pub struct View<'a, D: Declaration> {
+    pub(super) machine: &'a mut Machine<D>,
+    pub(super) call: Option<(&'a D::Input, &'a D::Reply)>,
+    pub(super) results: &'a Results,
+}
+
+impl<D: Declaration> View<'_, D> {
+    /// Returns a clone of the state of the stage that keeps an `S`: `let ledger: Ledger = view.state();`.
+    pub fn state<S: State, const STAGE: usize>(&mut self) -> S
+    where
+        D: Keeps<S, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `View::workers`") };
+        self.workers().remove(0)
+    }
+
+    /// Returns a clone of the state of each worker of a shard.
+    pub fn workers<S: State, const STAGE: usize>(&mut self) -> Vec<S>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.machine.states(STAGE)
+    }
+
+    /// Returns the input and the reply, if the entry is a call.
+    #[must_use]
+    pub fn call(&self) -> Option<(&D::Input, &D::Reply)> {
+        self.call
+    }
+
+    /// Decodes the entry's outputs.
+    ///
+    /// # Panics
+    /// Panics if an output isn't a `T`. The simulation then reports the invariant as broken.
+    #[must_use]
+    pub fn outputs<T: Decode + Default>(&self) -> Vec<T> {
+        let decode = |payload| {
+            let mut value = T::default();
+            value
+                .decode(payload)
+                .map(|()| value)
+                .unwrap_or_else(|error| panic!("cannot decode an output: {error}"))
+        };
+        self.results.outputs().map(|(output, _)| decode(output.payload)).collect()
+    }
+
+    /// Returns the sequence of the last entry.
+    #[must_use]
+    pub fn sequence(&self) -> Sequence {
+        self.machine.next() - 1
+    }
+
+    /// Returns the virtual time of the last entry.
+    #[must_use]
+    pub fn time(&self) -> SystemTime {
+        time(self.machine.time())
+    }
+}
+
+impl<D: Declaration> fmt::Debug for View<'_, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View").field("sequence", &self.sequence()).finish_non_exhaustive()
+    }
+}
