@@ -19,7 +19,7 @@ step_lint() {
   shellcheck --external-sources "${scripts[@]}"
   ruff check --no-cache ci ci/soak
   ruff format --no-cache --check ci ci/soak
-  mypy --strict --cache-dir "${target:?}/mypy" ci/soak
+  mypy --strict --cache-dir "${target:?}/mypy" ci/idle.py ci/soak
   mypy --strict --cache-dir "${target:?}/mypy" ci/moved.py ci/passes.py ci/promises ci/reference.py \
     ci/tutorial.py
   python3 -m unittest discover --start-directory ci/promises

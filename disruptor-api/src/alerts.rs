@@ -70,6 +70,8 @@ pub enum AlertKind {
     Unavailable,
     /// The disk is nearly full.
     Disk,
+    /// The server is close to the OS's limit of open files, threads or memory mappings.
+    SystemLimit,
     /// A stage has stopped at an event or a snapshot that it can't decode.
     Halted,
     /// A stage has been handling one event for a long time.

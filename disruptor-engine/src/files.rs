@@ -97,7 +97,7 @@ pub(crate) fn sync(file: &File, path: &Path) -> Result<(), Error> {
 /// # Errors
 /// Returns the OS error. The file then has either the old or the new contents.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
-    rewrite(path, contents, None).map(drop)
+    rewrite(path, contents, None)
 }
 
 /// Like [`replace`], but sets these permissions, such as `0o600` for a file with secrets.
@@ -105,7 +105,7 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Fails like [`replace`].
 pub fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    rewrite(path, contents, Some(mode)).map(drop)
+    rewrite(path, contents, Some(mode))
 }
 
 /// Replaces a file with a checksum and these contents, for [`read`].
@@ -114,8 +114,7 @@ pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Er
     replace(path, &bytes).map_err(Error::io("write", path))
 }
 
-/// Replaces a file, and returns the new one.
-pub(crate) fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<File> {
+fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     let unfinished = path.with_extension("unfinished");
     if let Some(mode) = mode {
         // A leftover file may have wider permissions. If it can't be removed, the next step fails.
@@ -129,8 +128,7 @@ pub(crate) fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Re
     disk::rename(&unfinished, path)?;
     point("replace.renamed");
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    disk::sync_directory(directory.unwrap_or(Path::new(".")))?;
-    Ok(file)
+    disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }
 
 /// Removes a file durably, if it exists.

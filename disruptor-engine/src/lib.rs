@@ -31,6 +31,7 @@ pub mod files;
 #[doc(hidden)]
 pub mod health;
 mod idempotency;
+mod idle;
 mod lock;
 pub mod memory;
 mod options;
@@ -40,6 +41,8 @@ pub mod replica;
 mod room;
 mod stream;
 pub mod supervise;
+#[doc(hidden)]
+pub mod system;
 mod wait;
 
 pub use agents::{
@@ -53,6 +56,7 @@ pub use disruptor_runtime::Sequence;
 pub use envelope::{Event, Message};
 pub use error::{CommitError, ConsumeError, ControlError, Error, PublishError, StopError};
 pub use idempotency::{IdempotencyKey, Next};
+pub use idle::{Alarm, IdlePolicy};
 pub use options::Options;
 pub use reader::Reader;
 pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};

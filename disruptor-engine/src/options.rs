@@ -5,8 +5,8 @@ use std::time::Duration;
 use disruptor_journal::Retention;
 use disruptor_runtime::Sequence;
 
-use crate::WaitStrategy;
 use crate::memory::Account;
+use crate::{IdlePolicy, WaitStrategy};
 
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
 #[derive(Clone, Debug)]
@@ -26,6 +26,7 @@ pub struct Options {
     pub(crate) is_standby: bool,
     pub(crate) position_interval: Duration,
     pub(crate) wait: WaitStrategy,
+    pub(crate) idle: Option<IdlePolicy>,
 }
 
 impl Default for Options {
@@ -45,6 +46,7 @@ impl Default for Options {
             is_standby: false,
             position_interval: Duration::from_secs(1),
             wait: WaitStrategy::default(),
+            idle: None,
         }
     }
 }
@@ -142,5 +144,21 @@ impl Options {
     /// default is [`WaitStrategy::Blocking`].
     pub fn wait(self, wait: WaitStrategy) -> Self {
         Self { wait, ..self }
+    }
+
+    /// Lets the stream release its threads, its ring and all open files but one while nothing is published.
+    /// The stream starts idle. Publishing or a due timer wakes it, and reading doesn't.
+    ///
+    /// Waking takes a few milliseconds, during which [`try_publish`](crate::Publisher::try_publish) returns
+    /// [`Full`](crate::PublishError::Full). This option has no effect on a [standby](Self::standby), with
+    /// [`commit_after`](Self::commit_after), or with a [wait strategy](Self::wait) that doesn't block.
+    pub fn idle(self, policy: IdlePolicy) -> Self {
+        Self { idle: Some(policy), ..self }
+    }
+
+    /// Returns the idle policy, if it applies to this stream.
+    pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
+        let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
+        self.idle.as_ref().filter(|_| blocks && !self.is_standby && self.commit_after.is_none())
     }
 }

@@ -2,6 +2,7 @@
 
 mod shared_ring;
 mod stage;
+mod suspended;
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,22 +14,23 @@ use disruptor_runtime::{BoxError, Sequence};
 
 use crate::encode::{Encode, Encoder};
 use crate::error::Error;
-use crate::follow::Tail;
+use crate::follow::{Location, Tail};
 use crate::format::frame::Kind;
 use crate::format::names::Name;
 use crate::format::progress::ProgressFile;
 use crate::format::segment::SegmentHead;
 use crate::lock::WriterLock;
-use crate::options::{Options, SyncPolicy};
+use crate::options::Options;
 use crate::recover::{self, Listing, Survey, Surveyed, Torn};
 use crate::replay::{Replay, Resuming};
 pub use stage::With;
+pub use suspended::Suspended;
 
 use crate::retention::{Expiry, SealedSegment};
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
 use crate::storage::{self, Directory};
-use crate::writer::{Helper, Segment, SegmentFactory, Writer, WriterConfig, WriterStart};
+use crate::writer::{Helper, Segment, SegmentFactory, Segments, Writer, WriterConfig, WriterStart};
 
 /// Writes a journal. Usually the first stage of a pipeline, as a [`Handler`](disruptor_runtime::Handler) or
 /// through [`stage`](Self::stage).
@@ -50,7 +52,28 @@ pub struct Journal {
     pub(crate) turn: stage::Turn,
     shared_ring: Option<shared_ring::SharedRing>,
     expiry: Option<Expiry>,
-    _lock: WriterLock,
+    options: Options,
+    /// Shared only so that the lock can move to a [`Suspended`] journal.
+    lock: Arc<WriterLock>,
+}
+
+/// The state of a locked journal that has no writer.
+#[derive(Debug)]
+struct Locked {
+    options: Options,
+    lock: Arc<WriterLock>,
+    journal: u64,
+    shared: Arc<Shared>,
+    start: WriterStart,
+    expiry: Option<Expiry>,
+}
+
+/// A journal that has been read and repaired, and is ready for a writer.
+struct Recovered {
+    locked: Locked,
+    directory: Directory,
+    segments: Segments,
+    survey: Survey,
 }
 
 impl Options {
@@ -60,8 +83,7 @@ impl Options {
     /// [`Error::Locked`] if another writer has it open. [`Error::Damaged`] if the files are damaged in a way
     /// that no crash explains, in which case nothing is changed. [`Error::Io`] and others.
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Journal, Error> {
-        self.verify()?;
-        open(&self, directory.as_ref())
+        recover(self, directory.as_ref())?.open()
     }
 }
 
@@ -102,7 +124,7 @@ impl Journal {
     /// Returns a handle for other threads that read new events as they become durable.
     #[must_use]
     pub fn tail(&self) -> Tail {
-        Tail { directory: self.directory.clone(), shared: Arc::clone(self.writer.shared()) }
+        Tail { location: Location::Open(self.directory.clone()), shared: Arc::clone(self.writer.shared()) }
     }
 
     /// Returns a handle to the snapshots, for any thread.
@@ -277,17 +299,15 @@ impl Drop for Journal {
     }
 }
 
-fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
+fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
+    options.verify()?;
     make_directory(directory)?;
     let directory = &Directory::open(directory)?;
-    let lock = WriterLock::take(directory)?;
+    let lock = Arc::new(WriterLock::take(directory)?);
     for unfinished in Listing::of(directory)?.unfinished {
         storage::remove(&unfinished, "unfinished")?;
     }
-    // Direct writes and zero-filled segments only help when every batch is synced.
-    let (filled, direct) = (options.sync != SyncPolicy::None, options.sync == SyncPolicy::Batch);
-    let largest = options.segment_size;
-    let mut factory = SegmentFactory { directory: directory.clone(), journal: 0, largest, filled, direct };
+    let mut factory = SegmentFactory::new(&options, directory, 0);
     let mut begun = None;
     let mut survey = if Listing::of(directory)?.segments.is_empty() {
         // The directory's creator may not have synced the parent directory. Ignore errors, because we may
@@ -304,45 +324,79 @@ fn open(options: &Options, directory: &Path) -> Result<Journal, Error> {
     survey.begin_with(options.first_sequence);
     factory.journal = survey.journal;
     let next = survey.chain.next();
-    let mut prepared = cut(&survey, directory, &factory)?;
+    let prepared = cut(&survey, directory, &factory)?;
     let (last, before) = survey.segments.split_last().expect("a survey has a segment");
     let first = if last.end > last.first { last.first } else { next };
     let expiry = Expiry::new(options.retention, &SealedSegment { end: next, ..full(last) }, first);
     let full = before.iter().map(full).collect();
-    let segment = match begun {
+    let current = match begun {
         Some(segment) => segment,
-        None if factory.filled => Segment::open_filled(&last.path, &last.head, last.end_offset, direct)?,
-        None => Segment::open(&last.path, &last.head, direct)?,
+        None if factory.filled => {
+            Segment::open_filled(&last.path, &last.head, last.end_offset, factory.direct)?
+        }
+        None => Segment::open(&last.path, &last.head, factory.direct)?,
     };
-    let progress = ProgressFile::open(directory, survey.journal)?;
-    let shared = Arc::new(Shared::new(next, progress));
-    let helper = Helper::start(options, factory, &shared, &segment, full, prepared.take())?;
-    let start = WriterStart { at: last.end_offset, index: last.index.clone(), first, next, segment };
-    let config = WriterConfig {
-        journal: survey.journal,
-        epoch: survey.chain.epoch + 1,
-        sync: options.sync,
-        frame_size: options.frame_size,
-        most: options.most(),
-        piece: options.piece,
+    let start = WriterStart {
+        epoch: survey.chain.epoch,
+        at: last.end_offset,
+        index: last.index.clone(),
+        first,
+        next,
     };
-    let mut writer = Writer::new(&config, start, helper, shared)?;
-    writer.mark(Kind::Opened)?;
-    Ok(Journal {
-        writer,
+    let shared = Arc::new(Shared::new(next));
+    shared.set_progress(Some(ProgressFile::open(directory, survey.journal)?));
+    let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
+    Ok(Recovered {
+        locked,
         directory: directory.clone(),
-        journal: survey.journal,
-        failed: None,
-        closed: false,
-        torn: survey.torn,
-        history: survey.segments,
-        opened: next,
-        resuming: None,
-        turn: stage::Turn::default(),
-        shared_ring: None,
-        expiry,
-        _lock: lock,
+        segments: Segments { full, current, prepared },
+        survey,
     })
+}
+
+impl Recovered {
+    fn open(self) -> Result<Journal, Error> {
+        let mut journal = self.locked.open(self.directory, self.segments)?;
+        journal.opened = journal.next_sequence();
+        (journal.torn, journal.history) = (self.survey.torn, self.survey.segments);
+        Ok(journal)
+    }
+}
+
+impl Locked {
+    /// Starts the writer and its helper thread, and begins a new epoch.
+    fn open(self, directory: Directory, segments: Segments) -> Result<Journal, Error> {
+        let Self { options, lock, journal, shared, start, expiry } = self;
+        let Segments { full, current, prepared } = segments;
+        let factory = SegmentFactory::new(&options, &directory, journal);
+        let helper = Helper::start(&options, factory, &shared, &current, full, prepared)?;
+        let config = WriterConfig {
+            journal,
+            sync: options.sync,
+            frame_size: options.frame_size,
+            most: options.most(),
+            piece: options.piece,
+        };
+        let mut writer = Writer::new(&config, start, current, helper, shared)?;
+        writer.mark(Kind::Opened)?;
+        Ok(Journal {
+            writer,
+            directory,
+            journal,
+            failed: None,
+            closed: false,
+            torn: None,
+            history: Vec::new(),
+            // No sequence equals this value, so `resume` fails unless the caller adds a history.
+            opened: -1,
+            resuming: None,
+            turn: stage::Turn::default(),
+            shared_ring: None,
+            expiry,
+            options,
+            lock,
+        })
+    }
 }
 
 /// Describes a segment that was full when the journal was opened, for retention.

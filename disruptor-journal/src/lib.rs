@@ -72,7 +72,7 @@ pub use encode::{check_postcard, from_postcard, with_checked_postcard, with_post
 pub use error::{Damage, Error};
 pub use follow::{Follow, Tail};
 pub use format::frame::{Frame, Kind};
-pub use journal::{Journal, With};
+pub use journal::{Journal, Suspended, With};
 pub use options::{Check, Options, SyncPolicy};
 pub use recover::Torn;
 pub use replay::{Event, Reader, Replay};

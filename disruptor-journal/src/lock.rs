@@ -1,6 +1,7 @@
 //! The lock that keeps a second writer out of a journal.
 
 use std::fs::{File, TryLockError};
+use std::os::unix::fs::MetadataExt;
 use std::process;
 
 use rustix::fs::OFlags;
@@ -27,6 +28,14 @@ impl WriterLock {
             Err(TryLockError::WouldBlock) => Err(Error::Locked { path: directory.path().to_owned() }),
             Err(TryLockError::Error(error)) => Err(Error::io("lock", &path)(error)),
         }
+    }
+
+    /// Whether the locked file is still the lock file of this directory. If it isn't, the directory has been
+    /// replaced, and another writer may have locked it.
+    pub(crate) fn is_in(&self, directory: &Directory) -> bool {
+        let identity = |file: &File| file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+        let found = directory.entry(LOCK).open(OFlags::RDONLY).ok().and_then(|file| identity(&file));
+        found.is_some() && found == identity(&self.file)
     }
 }
 

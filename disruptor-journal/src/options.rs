@@ -50,6 +50,7 @@ pub struct Options {
     pub(crate) frame_size: usize,
     /// Unfinished batches are written early once they reach this many bytes.
     pub(crate) piece: usize,
+    pub(crate) starts_small: bool,
 }
 
 impl Default for Options {
@@ -64,6 +65,7 @@ impl Default for Options {
             check: Check::default(),
             frame_size: 256 << 10,
             piece: 1 << 20,
+            starts_small: false,
         }
     }
 }
@@ -94,6 +96,14 @@ impl Options {
     #[must_use]
     pub fn segment_size(mut self, bytes: u64) -> Self {
         self.segment_size = bytes;
+        self
+    }
+
+    /// Makes a new journal allocate 64 KiB on disk instead of 768 KiB, for programs with thousands of
+    /// journals. In exchange, two of the first batches wait until their segment has been created.
+    #[must_use]
+    pub fn start_small(mut self, starts_small: bool) -> Self {
+        self.starts_small = starts_small;
         self
     }
 

@@ -67,6 +67,13 @@ impl Expiry {
         let is_old = now.duration_since(self.noticed.0).is_ok_and(|age| age >= self.age / 4);
         (is_old && !self.events.is_empty()).then_some(self.noticed.1)
     }
+
+    /// Returns when retention next has work, if nothing more is written: when the current segment must be
+    /// sealed, or when the `oldest` segment expires.
+    pub(crate) fn next_due(&self, oldest: Option<&SealedSegment>) -> Option<SystemTime> {
+        let sealed = self.noticed.0.checked_add(self.age / 4).filter(|_| !self.events.is_empty());
+        sealed.into_iter().chain(oldest.and_then(|oldest| oldest.ended.checked_add(self.age))).min()
+    }
 }
 
 impl Retention {

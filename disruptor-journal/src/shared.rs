@@ -24,21 +24,25 @@ pub(crate) struct Shared {
     kept_from: AtomicI64,
     /// The id of the newest segment in which a follower has searched for an event, and the frames it passed.
     scanned: Mutex<(u64, Index)>,
-    /// Publishes the durable position to other processes.
-    progress: Option<Mutex<ProgressFile>>,
+    /// Publishes the durable position to other processes. `None` while the journal is suspended.
+    progress: Mutex<Option<ProgressFile>>,
 }
 
 impl Shared {
     /// The state of a journal that is durable up to `next`.
-    pub(crate) fn new(next: Sequence, progress: ProgressFile) -> Self {
-        progress.write(next);
+    pub(crate) fn new(next: Sequence) -> Self {
         Self {
             written: next.into(),
             durable: next.into(),
             kept_from: Sequence::MAX.into(),
-            progress: Some(Mutex::new(progress)),
             ..Self::default()
         }
+    }
+
+    /// Replaces the file that publishes the durable position, and closes the previous file.
+    pub(crate) fn set_progress(&self, progress: Option<ProgressFile>) {
+        let mut own = lock(&self.progress);
+        *own = progress.inspect(|progress| progress.write(self.durable()));
     }
 
     pub(crate) fn written(&self) -> Sequence {
@@ -64,10 +68,10 @@ impl Shared {
         // AcqRel: pairs with the Acquire in `durable`. The helper and the writer may sync at the same time,
         // and the higher sequence wins.
         if self.durable.fetch_max(next, Ordering::AcqRel) < next
-            && let Some(progress) = &self.progress
+            && let Some(progress) = &*lock(&self.progress)
         {
             // Under the lock, so that the file never goes back to a lower sequence.
-            lock(progress).write(self.durable());
+            progress.write(self.durable());
         }
     }
 

@@ -28,6 +28,7 @@ let showsAll = false;
 const LABELS = {
   unavailable: "takes no events",
   disk: "disk is nearly full",
+  system_limit: "is near a limit of the OS",
   halted: "has halted",
   stuck: "is stuck",
   no_progress: "makes no progress",

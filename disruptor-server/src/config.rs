@@ -76,6 +76,7 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
         server[key] = value.clone();
     }
     server["memory"] = json!(crate::memory::limit(config.options.memory));
+    server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.options.idle_timeout()));
     if let Some(cluster) = &config.server.cluster {
         server["cluster"] = cluster.to_shown();
         for (key, value) in json!(config.cluster_options).as_object().into_iter().flatten() {

@@ -115,7 +115,9 @@ impl Inlet {
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Sequence, InletError> {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
-        let receipt = self.publisher.publish_batch(messages).map_err(InletError::Refused)?;
-        receipt.wait().map_err(InletError::Lost)
+        let published = self.publisher.publish_batch(messages);
+        // The inlet may be unused for a long time, and must not keep the ring of an idle pipeline in memory.
+        self.publisher.detach();
+        published.map_err(InletError::Refused)?.wait().map_err(InletError::Lost)
     }
 }

@@ -7,12 +7,14 @@ use std::{fmt, thread};
 
 use disruptor_api::{Definition, Problem, build};
 use disruptor_cluster::{outside_runtime, unblock};
+use disruptor_engine::IdlePolicy;
 use disruptor_engine::memory::Budget;
 use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::app::App;
@@ -21,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::observe::{Observer, Watch};
 use crate::pipeline::{Pipeline, StageKinds, read_definition};
-use crate::pipelines::{Created, Pipelines, Refusal};
+use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::{Services, outputs_name};
 use crate::settings::ADDRESS;
 use crate::traces::Traces;
@@ -36,6 +38,9 @@ const MAX_DEFAULT_THREADS: usize = 8;
 /// raises no alert, and a long one can be monitored.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
+/// A server answers requests after this time at the latest, even if it is still opening its first pipelines.
+const MAX_START_DELAY: Duration = Duration::from_millis(500);
+
 /// A running server. Dropping it stops the server immediately. All acknowledged events are already on disk.
 ///
 /// The server has its own tokio runtime, so it can be started, stopped and dropped anywhere, even inside
@@ -47,7 +52,8 @@ pub struct Server {
 }
 
 struct Running {
-    /// Dropped first, because it uses the pipelines.
+    /// The opener and the watch are dropped first, because they use the pipelines.
+    opener: Option<Opener>,
     watch: Watch,
     runtime: Runtime,
     app: Arc<App>,
@@ -74,8 +80,9 @@ impl Builder {
         read_config(&builder).map(drop)
     }
 
-    /// Starts the server on threads of its own, and blocks until its pipelines are open. It may be called
-    /// inside a tokio runtime.
+    /// Starts the server on threads of its own, and blocks until its pipelines can be used. A server with
+    /// many pipelines opens most of them in the background, or at their first request. This method may be
+    /// called inside a tokio runtime.
     ///
     /// # Errors
     /// Returns an [`Error`] if a setting is invalid or the OS rejects it.
@@ -112,7 +119,9 @@ impl Server {
         builder.kinds = builder.kinds.apart();
         builder.kinds.set_memory(Budget::new(usize::MAX));
         builder.kinds.services = Services::new(&builder.services)?;
-        let (config, kinds) = read_config(&builder)?;
+        let (config, mut kinds) = read_config(&builder)?;
+        builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
+        kinds.idle.clone_from(&builder.kinds.idle);
         check_service_directories(&builder)?;
         memory::set_limit(kinds.memory(), config.options.memory);
         let address = builder.address.clone().or_else(|| config.server.bind.clone());
@@ -139,6 +148,7 @@ impl Server {
         let pipelines = Arc::new(pipelines);
         let cluster = match &config.server.cluster {
             Some(settings) => {
+                pipelines.find_replicas();
                 let scheme = if config.server.tls.is_some() { "https" } else { "http" };
                 let url = settings.url.clone().unwrap_or_else(|| format!("{scheme}://{local}"));
                 Some(Cluster::start(settings, &config.cluster_options, &url, Arc::clone(&pipelines))?)
@@ -155,13 +165,29 @@ impl Server {
             acceptor,
             builder.logs,
         ));
+        app.pipelines.expect(&config.pipelines);
+        let (started, has_started) = oneshot::channel();
+        let serve = http::serve(listener, Arc::clone(&app), http::routes(Arc::clone(&app)));
+        let delay =
+            MAX_START_DELAY + if builder.services.is_empty() { Duration::ZERO } else { RECOVERY_WAIT };
+        let connections = runtime.spawn(async move {
+            // The channel is closed without a message if the start fails.
+            if !matches!(tokio::time::timeout(delay, has_started).await, Ok(Err(_))) {
+                serve.await;
+            }
+        });
+        let own = Arc::clone(&app);
+        let opener = Opener::start(&app.pipelines, move || log_failures(&own));
         create_pipelines(&app, config)?;
+        if opener.is_none() {
+            log_failures(&app);
+        }
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
         let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
         runtime.spawn(memory::return_unused(app.memory.clone()));
-        let router = http::routes(Arc::clone(&app));
-        let connections = runtime.spawn(http::serve(listener, Arc::clone(&app), router));
-        let running = Running { watch, runtime, app, connections, builder, traces };
+        // The receiver is gone if the server is already answering.
+        let _ = started.send(());
+        let running = Running { opener, watch, runtime, app, connections, builder, traces };
         Ok(Self { address: local, running: Some(running) })
     }
 
@@ -200,6 +226,7 @@ impl Server {
         memory::set_limit(&app.memory, config.options.memory);
         app.pipelines.set_kinds(kinds);
         create_pipelines(app, config)?;
+        log_failures(app);
         app.reload(settings, acceptor);
         Ok(())
     }
@@ -282,11 +309,13 @@ impl Drop for Server {
 impl Running {
     fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
-        let Self { watch, runtime, app, connections, traces, .. } = self;
+        let Self { opener, watch, runtime, app, connections, traces, .. } = self;
         app.stop();
         drop(watch);
         app.observer.save_history();
         let ended = runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
+        // Until here, requests may have been waiting for all pipelines to open.
+        drop(opener);
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
         let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
@@ -376,6 +405,11 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             Err(refusal) => return Err(refusal.problems().into()),
         }
     }
+    Ok(())
+}
+
+/// Logs why pipelines can't be opened.
+fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
         if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
             // The pipeline is still being opened.
@@ -385,7 +419,6 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             log(format_args!("pipeline `{name}` can't be opened: {problem}"));
         }
     }
-    Ok(())
 }
 
 /// Reports the server's state to systemd, if systemd started it. Errors are ignored.

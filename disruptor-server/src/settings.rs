@@ -46,6 +46,15 @@ pub(crate) struct ServerOptions {
     /// The memory budget for requests, readers, rings, stages and caches. The default is half of the memory
     /// that the process's limits, its container and the machine allow.
     pub(crate) memory: Option<ByteSize>,
+    /// How long a pipeline keeps its threads and its ring after its last event. The default is 5 seconds. A
+    /// change takes effect at the next start.
+    idle_timeout: Option<TimeSpan>,
+}
+
+impl ServerOptions {
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        self.idle_timeout.map_or(Duration::from_secs(5), |timeout| timeout.0)
+    }
 }
 
 /// Adds the keys of [`ServerOptions`] to the schema of the `server` table.
@@ -70,14 +79,15 @@ pub(crate) struct ServerTable {
     limits: Limits,
     cluster: Option<ClusterTable>,
     memory: Option<ByteSize>,
+    idle_timeout: Option<TimeSpan>,
 }
 
 impl ServerTable {
     pub(crate) fn split(self) -> (Settings, ServerOptions, ClusterOptions) {
-        let Self { bind, threads, tokens, tls, origins, limits, cluster, memory } = self;
+        let Self { bind, threads, tokens, tls, origins, limits, cluster, memory, idle_timeout } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
         let settings = Settings { bind, threads, tokens, tls, origins, limits, cluster };
-        (settings, ServerOptions { memory }, cluster_options.unwrap_or_default())
+        (settings, ServerOptions { memory, idle_timeout }, cluster_options.unwrap_or_default())
     }
 }
 

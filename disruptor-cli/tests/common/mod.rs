@@ -71,7 +71,16 @@ impl Drop for Server {
 
 /// Starts a server, and waits until it prints its address.
 pub(crate) fn serve(directory: &Path, address: &str, more: &[&str]) -> (Child, String) {
-    let mut command = Command::new(PROGRAM);
+    serve_with(Command::new(PROGRAM), directory, address, more)
+}
+
+/// Like [`serve`], with a command that runs the program.
+pub(crate) fn serve_with(
+    mut command: Command,
+    directory: &Path,
+    address: &str,
+    more: &[&str],
+) -> (Child, String) {
     command.args(["serve", "orders", "--bind", address, "--data"]).arg(directory.join("data")).args(more);
     let mut process = command.stderr(Stdio::piped()).spawn().expect("the program");
     let mut line = String::new();

@@ -428,7 +428,7 @@ impl Consumer {
 
     /// Whether the event `next` can be read. Returns `None` while it may still arrive, and `false` if it
     /// never will.
-    fn is_available(&self, next: Sequence) -> Option<bool> {
+    pub(crate) fn is_available(&self, next: Sequence) -> Option<bool> {
         let ended = if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() };
         if self.limit() > next {
             return Some(true);
@@ -443,7 +443,7 @@ impl Consumer {
     }
 
     /// Asks the journal's stage to keep a copy of new batches in memory.
-    fn go_live(&mut self) {
+    pub(crate) fn go_live(&mut self) {
         if !std::mem::replace(&mut self.is_live, true) {
             self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
         }

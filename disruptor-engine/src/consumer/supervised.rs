@@ -49,6 +49,15 @@ impl Consumer {
         Ok(())
     }
 
+    /// Closes the consumer's files, and frees its batch unless the batch has the next event.
+    pub(crate) fn release(&mut self) {
+        self.follow = None;
+        if self.batch.get(self.next).is_none() {
+            self.batch = Default::default();
+        }
+        self.named.iter().for_each(|named| named.close_files());
+    }
+
     /// Whether the stream is closed and this consumer has read all of it.
     #[must_use]
     pub fn has_ended(&self) -> bool {

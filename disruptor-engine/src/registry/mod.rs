@@ -2,6 +2,7 @@
 
 mod counts;
 mod fence;
+mod file;
 mod order;
 pub(crate) mod outcome;
 mod record;
@@ -78,8 +79,7 @@ impl Named {
     fn open(consumers: &Path, name: &str, before: Vec<Arc<Self>>, fence: &Arc<Fence>) -> Result<Self, Error> {
         let directory = consumers.join(name);
         files::create_directories(&directory)?;
-        let (stored, position) = Record::open(&directory.join("position"))?;
-        let counts = stored.counts(position.unwrap_or(0));
+        let (stored, position, counts) = Record::open(&directory.join("position"))?;
         let exceptions = Exceptions::open(&directory.join("outcomes"))?;
         let snapshot = files::read_sequence(&directory.join(SNAPSHOT))?;
         Ok(Self {
@@ -158,7 +158,7 @@ impl Named {
 
     /// Writes a position without syncing it. It survives the exit of the process.
     pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
-        let stored = lock(&self.stored);
+        let mut stored = lock(&self.stored);
         self.fence.guard(|| stored.write_unsynced(position))
     }
 
@@ -175,6 +175,12 @@ impl Named {
         // position.
         self.stored_position.store(position, Ordering::Release);
         Ok(())
+    }
+
+    /// Closes the consumer's files until the next write.
+    pub(crate) fn close_files(&self) {
+        lock(&self.stored).file.close();
+        lock(&self.exceptions).file.close();
     }
 
     /// Whether a [`Consumer`](crate::Consumer) with this name exists now.

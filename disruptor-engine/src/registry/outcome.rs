@@ -9,13 +9,13 @@
 //! record's kind, and stop reading there.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use disruptor_runtime::Sequence;
 
 use super::Counts;
-use crate::{Error, files};
+use super::file::LazyFile;
+use crate::Error;
 
 /// What a named consumer did with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,11 +43,8 @@ const COUNTS: u8 = 3;
 #[derive(Debug)]
 pub(crate) struct Exceptions {
     known: BTreeMap<Sequence, Outcome>,
-    file: File,
-    path: PathBuf,
+    pub(super) file: LazyFile,
     end: u64,
-    /// Whether something was written since the last sync.
-    is_dirty: bool,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     clean_from: usize,
 }
@@ -57,14 +54,13 @@ const CLEAN_FROM: usize = 10_000;
 
 impl Exceptions {
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
-        let file = files::open_or_create(path)?;
-        let bytes = files::read_all(&file, path)?;
+        let (file, bytes) = LazyFile::read(path)?;
         let (mut known, mut rest) = (BTreeMap::new(), &bytes[..]);
         while let Some((sequence, outcome)) = decode(&mut rest) {
             known.insert(sequence, outcome);
         }
         let end = (bytes.len() - rest.len()) as u64;
-        Ok(Self { known, file, path: path.to_owned(), end, is_dirty: false, clean_from: CLEAN_FROM })
+        Ok(Self { known, file, end, clean_from: CLEAN_FROM })
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&Outcome> {
@@ -77,9 +73,8 @@ impl Exceptions {
 
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         let record = encode(sequence, &outcome);
-        files::write_at(&self.file, &self.path, &record, self.end)?;
+        self.file.write_at(&record, self.end)?;
         self.end += record.len() as u64;
-        self.is_dirty = true;
         self.known.insert(sequence, outcome);
         Ok(())
     }
@@ -107,8 +102,8 @@ impl Exceptions {
     fn rewrite(&mut self) -> Result<(), Error> {
         let records: Vec<_> =
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
-        self.file = files::rewrite(&self.path, &records, None).map_err(Error::io("write", &self.path))?;
-        (self.end, self.is_dirty) = (records.len() as u64, false);
+        self.file.replace(&records)?;
+        self.end = records.len() as u64;
         Ok(())
     }
 
@@ -147,10 +142,7 @@ impl Exceptions {
 
     /// Syncs all exceptions to the disk. This must happen before a position above them is stored.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
-        if std::mem::take(&mut self.is_dirty) {
-            files::sync(&self.file, &self.path)?;
-        }
-        Ok(())
+        self.file.sync()
     }
 }
 
@@ -232,7 +224,8 @@ mod tests {
         exceptions.add(5, Outcome::Rejected("too large".to_owned())).expect("written");
         exceptions.add(9, Outcome::Dead(String::new())).expect("written");
         let length = std::fs::metadata(&path).expect("there").len();
-        exceptions.file.set_len(length - 1).expect("cut");
+        let file = std::fs::File::options().write(true).open(&path).expect("opened");
+        file.set_len(length - 1).expect("cut");
         let mut again = Exceptions::open(&path).expect("opened");
         assert_eq!(again.get(5), Some(&Outcome::Rejected("too large".to_owned())));
         assert_eq!(again.get(9), None);

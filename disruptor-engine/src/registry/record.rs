@@ -11,14 +11,13 @@
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
 //! power failure.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use disruptor_runtime::Sequence;
 
 use super::Counts;
-use crate::{Error, files};
+use super::file::LazyFile;
+use crate::Error;
 
 const BLOCK: u64 = 4096;
 
@@ -30,47 +29,40 @@ const UNSYNCED_OFFSET_BYTES: u64 = 512;
 /// A stored sequence.
 #[derive(Debug)]
 pub(super) struct Record {
-    file: File,
-    path: PathBuf,
+    pub(super) file: LazyFile,
     writes: u64,
 }
 
 impl Record {
-    /// Opens the file. Also returns the stored sequence, if there is one.
-    pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>), Error> {
-        let file = files::open_or_create(path)?;
-        let read = |offset: u64| {
-            let mut bytes = [0; 24];
-            file.read_exact_at(&mut bytes, offset).ok().and_then(|()| decode(&bytes))
-        };
+    /// Opens the file. Also returns the stored sequence, if there is one, and the newest counts that can
+    /// belong to that sequence.
+    pub(super) fn open(path: &Path) -> Result<(Self, Option<Sequence>, Counts), Error> {
+        let (file, bytes) = LazyFile::read(path)?;
+        let read = |offset: u64| decode(bytes.get(offset as usize..)?.first_chunk()?);
         let synced = [0, BLOCK].into_iter().filter_map(read).max();
         let writes = synced.map_or(0, |(writes, _)| writes);
         let unsynced = read(unsynced_offset(writes)).filter(|(after, _)| *after == writes);
         let sequence = unsynced.or(synced).map(|(_, sequence)| sequence);
-        Ok((Self { file, path: path.to_owned(), writes }, sequence))
-    }
-
-    /// Returns the newest counts that can belong to this position.
-    pub(super) fn counts(&self, position: Sequence) -> Counts {
-        let read = |block: u64| {
-            let mut bytes = [0; Counts::BYTES];
-            self.file.read_exact_at(&mut bytes, block % 2 * BLOCK + RECORD_BYTES).ok()?;
-            Counts::decode(&bytes).filter(|counts| counts.total() <= position.unsigned_abs())
+        let read_counts = |block: u64| {
+            let stored = bytes.get((block % 2 * BLOCK + RECORD_BYTES) as usize..)?.get(..Counts::BYTES)?;
+            Counts::decode(stored).filter(|counts| counts.total() <= sequence.unwrap_or(0).unsigned_abs())
         };
-        read(self.writes).or_else(|| read(self.writes + 1)).unwrap_or_default()
+        let counts = read_counts(writes).or_else(|| read_counts(writes + 1)).unwrap_or_default();
+        Ok((Self { file, writes }, sequence, counts))
     }
 
     /// Writes a sequence without waiting for the disk.
-    pub(super) fn write_unsynced(&self, sequence: Sequence) -> Result<(), Error> {
-        files::write_at(&self.file, &self.path, &encode(self.writes, sequence), unsynced_offset(self.writes))
+    pub(super) fn write_unsynced(&mut self, sequence: Sequence) -> Result<(), Error> {
+        self.file.write_at(&encode(self.writes, sequence), unsynced_offset(self.writes))
     }
 
     /// Stores a sequence durably.
     pub(super) fn store(&mut self, sequence: Sequence, counts: &Counts) -> Result<(), Error> {
-        self.writes += 1;
-        let bytes = [&encode(self.writes, sequence)[..], &counts.encode()].concat();
-        files::write_at(&self.file, &self.path, &bytes, self.writes % 2 * BLOCK)?;
-        files::sync(&self.file, &self.path)
+        let writes = self.writes + 1;
+        let bytes = [&encode(writes, sequence)[..], &counts.encode()].concat();
+        self.file.write_at(&bytes, writes % 2 * BLOCK)?;
+        self.writes = writes;
+        self.file.sync()
     }
 }
 
@@ -101,7 +93,7 @@ mod tests {
     fn an_unsynced_sequence_holds_until_the_next_stored_one() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, _) = Record::open(&path).expect("opened");
+        let (mut record, ..) = Record::open(&path).expect("opened");
         record.store(5, &Counts::default()).expect("stored");
         record.write_unsynced(9).expect("written");
         assert_eq!(Record::open(&path).expect("opened").1, Some(9));
@@ -115,26 +107,26 @@ mod tests {
     fn counts_survive_and_what_a_version_without_them_handles_is_uncounted() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, _) = Record::open(&path).expect("opened");
+        let (mut record, ..) = Record::open(&path).expect("opened");
         let counts = Counts { passed: 3, dead: 2, ..Counts::default() };
         record.store(5, &counts).expect("stored");
-        assert_eq!(Record::open(&path).expect("opened").0.counts(5), counts);
-        record.file.write_all_at(&encode(2, 9), 0).expect("written");
-        let (record, position) = Record::open(&path).expect("opened");
-        assert_eq!((position, record.counts(9).fit(9)), (Some(9), Counts { uncounted: 4, ..counts }));
+        assert_eq!(Record::open(&path).expect("opened").2, counts);
+        record.file.write_at(&encode(2, 9), 0).expect("written");
+        let (_, position, found) = Record::open(&path).expect("opened");
+        assert_eq!((position, found.fit(9)), (Some(9), Counts { uncounted: 4, ..counts }));
     }
 
     #[test]
     fn a_torn_write_leaves_the_sequence_before() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("position");
-        let (mut record, none) = Record::open(&path).expect("opened");
+        let (mut record, none, _) = Record::open(&path).expect("opened");
         assert_eq!(none, None);
         for sequence in [5, 6, 7] {
             record.store(sequence, &Counts::default()).expect("stored");
         }
         assert_eq!(Record::open(&path).expect("opened").1, Some(7));
-        record.file.write_all_at(&[1; 10], BLOCK).expect("written");
+        record.file.write_at(&[1; 10], BLOCK).expect("written");
         assert_eq!(Record::open(&path).expect("opened").1, Some(6));
     }
 }

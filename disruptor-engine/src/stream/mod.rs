@@ -1,5 +1,6 @@
 //! The stream: the handle that users have, and the state behind it.
 
+mod idle;
 mod ids;
 pub(crate) mod notes;
 mod position;
@@ -12,7 +13,7 @@ mod writer;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::{self, JoinHandle};
 
 use disruptor_journal::Tail;
@@ -90,6 +91,11 @@ pub(crate) struct StreamCore {
     is_standby: AtomicBool,
     state: Mutex<State>,
     tail: Mutex<Tail>,
+    /// The stream's threads. An idle stream has none.
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    idleness: idle::Idleness,
+    /// Lets any method start threads that own the stream's state.
+    this: Weak<Self>,
 }
 
 impl StreamCore {
@@ -106,6 +112,7 @@ impl StreamCore {
     pub(crate) fn update_retention(&self) {
         let consumers = self.consumers.needed().unwrap_or(Sequence::MAX);
         self.tail().keep_from(consumers.min(self.timers.needed()));
+        self.update_alarm();
     }
 
     /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], these
@@ -179,8 +186,8 @@ impl StreamCore {
     /// Returns the sequence that the next event gets.
     pub(crate) fn next_sequence(&self) -> Sequence {
         match &*self.state() {
-            State::Open(ring) => ring.next_sequence(),
-            State::Unavailable(_) | State::Closed => self.signal.committed(),
+            State::Open(ring) | State::Suspending(ring) => ring.next_sequence(),
+            State::Idle(_) | State::Waking | State::Unavailable(_) | State::Closed => self.signal.committed(),
         }
     }
 
@@ -211,7 +218,6 @@ impl StreamCore {
 #[derive(Debug)]
 struct Owner {
     core: Arc<StreamCore>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Drop for Owner {
@@ -220,7 +226,8 @@ impl Drop for Owner {
         // A consumer that outlives the stream must not keep the dead letters locked.
         drop(lock(&self.core.dead).take());
         let own = thread::current().id();
-        for thread in lock(&self.threads).drain(..) {
+        let threads = std::mem::take(&mut *lock(&self.core.threads));
+        for thread in threads {
             if thread.thread().id() != own {
                 // A thread that panicked has already printed its message.
                 let _ = thread.join();
@@ -250,8 +257,8 @@ impl Stream {
     }
 
     pub(crate) fn open_with(options: Options, directory: &Path) -> Result<Self, Error> {
-        let (core, threads) = writer::start(options, directory)?;
-        let owner = Owner { core: Arc::clone(&core), threads: Mutex::new(threads) };
+        let core = writer::start(options, directory)?;
+        let owner = Owner { core: Arc::clone(&core) };
         Ok(Self { core, _owner: Arc::new(owner) })
     }
 
@@ -336,7 +343,7 @@ impl Stream {
     pub fn unavailable(&self) -> Option<String> {
         match &*self.core.state() {
             State::Unavailable(reason) => Some(reason.clone()),
-            State::Open(_) | State::Closed => None,
+            _ => None,
         }
     }
 

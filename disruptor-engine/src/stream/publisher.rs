@@ -78,6 +78,12 @@ impl Publisher {
         result
     }
 
+    /// Releases this publisher's reference to the ring until its next event. When a stream goes
+    /// [idle](crate::Options::idle), its ring is freed only after all publishers have released it.
+    pub fn detach(&mut self) {
+        self.ring = None;
+    }
+
     /// Publishes an event, and returns its receipt. The event is committed once [`Receipt::wait`] returns. If
     /// the ring is full, this waits until the disk has caught up.
     ///
@@ -305,10 +311,12 @@ fn send(
     waits: bool,
     previous: Option<&Receipt>,
 ) -> Result<(usize, Option<Sequence>), PublishError> {
+    // A batch that is larger than the ring is published in parts, and the ring must stay open between them.
+    let _held = (ends.len() > core.options.ring).then(|| core.hold_active());
     loop {
         let own = match ring {
             Some(own) => own,
-            None => ring.insert(OwnRing::join(core)?),
+            None => ring.insert(OwnRing::join(core, waits)?),
         };
         // A loss is recorded before the next ring exists, so this check can't miss a loss before `own`.
         if previous.is_some_and(Receipt::is_lost) {
@@ -328,24 +336,34 @@ fn send(
         match published {
             Ok(first) => return Ok((own.epoch, first)),
             Err(TryPublishError::Full) => return Err(PublishError::Full),
-            // The journal has failed, but may have been reopened by now.
+            // The stream has gone idle, or its journal has failed. It may have a new ring by now.
             Err(TryPublishError::Closed(_)) => *ring = None,
         }
     }
 }
 
 impl OwnRing {
-    /// Joins the current ring.
-    fn join(core: &StreamCore) -> Result<Self, PublishError> {
+    /// Joins the current ring. If the stream is idle, this wakes it, and returns [`PublishError::Full`]
+    /// unless the caller `waits`.
+    #[cold]
+    fn join(core: &StreamCore, waits: bool) -> Result<Self, PublishError> {
         if core.is_standby() {
             return Err(PublishError::Standby);
         }
-        Self::join_any(core)
+        loop {
+            match Self::join_any(core) {
+                Err(PublishError::Full) if waits => core.wait_for_ring(),
+                joined => return joined,
+            }
+        }
     }
 
-    /// Like `join`, but also works on a standby.
+    /// Like `join`, but also works on a standby, and never waits.
     pub(crate) fn join_any(core: &StreamCore) -> Result<Self, PublishError> {
-        match &*core.state() {
+        let mut state = core.state();
+        core.wake(&mut state, true)?;
+        match &*state {
+            State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
             // The journal has failed, but the stream's own thread hasn't noticed yet.
             State::Open(ring) if !ring.is_open() => {
                 Err(PublishError::Unavailable { reason: "the journal has just failed".to_owned() })

@@ -6,7 +6,7 @@ use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use disruptor_runtime::Sequence;
-use event_listener::{Event, Listener};
+use event_listener::{Event, EventListener, Listener};
 
 use super::lock;
 
@@ -136,6 +136,11 @@ impl Signal {
     /// Waits until `check` returns a value, or until the deadline.
     pub(crate) fn wait<T>(&self, deadline: Option<Instant>, check: impl FnMut() -> Option<T>) -> Option<T> {
         wait(&self.moved, deadline, check)
+    }
+
+    /// Returns a future that completes at the next change.
+    pub(crate) fn listen(&self) -> EventListener {
+        self.moved.listen()
     }
 
     /// Waits in a task until `check` returns a value.

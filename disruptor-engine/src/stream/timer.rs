@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
@@ -35,6 +35,8 @@ pub(crate) struct Timers {
     path: PathBuf,
     pending: Mutex<Pending>,
     saving: Mutex<()>,
+    /// Held while the timer thread fires timers, and while the stream goes idle.
+    firing: Mutex<()>,
     /// Wakes the timer thread. Waking it on every commit would cost as much as publishing.
     changed: event_listener::Event,
 }
@@ -51,6 +53,8 @@ struct Pending {
     file_has_timers: bool,
     /// Every event below this sequence is committed.
     committed: Sequence,
+    /// Identifies the current timer thread. A stream gets a new timer thread each time it wakes.
+    generation: u64,
 }
 
 impl Pending {
@@ -83,11 +87,13 @@ impl Timers {
                 rest = after;
             }
             pending.file_has_timers = !pending.set.is_empty();
+            pending.committed = pending.saved;
         }
         Ok(Self {
             path,
             pending: Mutex::new(pending),
             saving: Mutex::new(()),
+            firing: Mutex::new(()),
             changed: event_listener::Event::new(),
         })
     }
@@ -173,6 +179,37 @@ impl Timers {
         self.changed.notify(usize::MAX);
     }
 
+    /// Returns the time at which the next timer is due.
+    pub(crate) fn next_due(&self) -> Option<SystemTime> {
+        lock(&self.pending).next()
+    }
+
+    pub(crate) fn generation(&self) -> u64 {
+        lock(&self.pending).generation
+    }
+
+    /// Makes the timer thread exit without writing anything.
+    pub(crate) fn retire_thread(&self) {
+        lock(&self.pending).generation += 1;
+        self.wake();
+    }
+
+    /// Keeps the timer thread from firing until the result is dropped. Returns `None` if it is firing now.
+    pub(crate) fn try_pause(&self) -> Option<MutexGuard<'_, ()>> {
+        self.firing.try_lock().ok()
+    }
+
+    /// Rewrites the timer file if that releases events to retention, or shortens the next open considerably.
+    pub(crate) fn save_if_useful(&self) {
+        let (needed, pending) = (self.needed(), lock(&self.pending));
+        let is_useful = needed < pending.committed || pending.has_many();
+        drop(pending);
+        if is_useful {
+            // If saving fails, the next open just has to scan more events.
+            let _ = self.save();
+        }
+    }
+
     /// Rewrites the timer file.
     pub(crate) fn save(&self) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
@@ -211,8 +248,9 @@ fn number(bytes: &mut &[u8]) -> Option<Sequence> {
     Some(Sequence::from_le_bytes(*number))
 }
 
-/// Publishes timers when they are due, until the stream is closed.
-pub(crate) fn run(core: &Arc<StreamCore>) {
+/// Publishes timers when they are due, until the stream is closed or this thread's `generation` is retired.
+pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
+    let is_retired = || core.timers.generation() != generation;
     let mut publisher = Publisher::new(Arc::clone(core));
     let mut saved_at = Instant::now();
     // A standby's timers are fired by the leader.
@@ -220,7 +258,7 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
         let pending = lock(&core.timers.pending);
         (pending.next().filter(|_| !core.is_standby()), pending.has_many())
     };
-    while !core.is_closed() {
+    while !core.is_closed() && !is_retired() {
         core.update_retention();
         let (next, is_to_save) = check();
         let until_timer = next.map(|next| next.duration_since(SystemTime::now()).unwrap_or_default());
@@ -230,9 +268,13 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
             // The system clock may be adjusted, so wait for at most an hour at a time.
             let deadline = left.map(|left| Instant::now() + left.min(Duration::from_secs(3600)));
             wait(&core.timers.changed, deadline, || {
-                (check() != (next, is_to_save) || core.is_closed()).then_some(())
+                (check() != (next, is_to_save) || core.is_closed() || is_retired()).then_some(())
             });
             continue;
+        }
+        let _firing = lock(&core.timers.firing);
+        if is_retired() {
+            return;
         }
         saved_at = Instant::now();
         if !core.is_standby() && !fire(core, &mut publisher) || core.timers.save().is_err() {
@@ -240,8 +282,10 @@ pub(crate) fn run(core: &Arc<StreamCore>) {
             wait(&core.timers.changed, deadline, || core.is_closed().then_some(()));
         }
     }
-    // If saving fails, the next open just has to scan more events.
-    let _ = core.timers.save();
+    if !is_retired() {
+        // If saving fails, the next open just has to scan more events.
+        let _ = core.timers.save();
+    }
 }
 
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if the

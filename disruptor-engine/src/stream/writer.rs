@@ -1,17 +1,18 @@
 //! The threads of a stream. One is the ring's only stage, which writes the journal. The other reopens the
-//! journal after a failure.
+//! journal after a failure, and suspends the journal when the stream goes idle.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Journal, Retention};
+use disruptor_journal::{Journal, Retention, Tail};
 use disruptor_runtime::dynamic::{Builder, DynamicProducer, Handlers, Many, Stage};
-use disruptor_runtime::{Failure, Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
+use disruptor_runtime::{Fatal, Handler, HandlerResult, JoinError, Monitor, Running, Sequence};
 
+use super::idle::{Activity, Idle, Idleness};
 use super::slot::Unpacker;
 use super::window::{Batch, Window};
 use super::{Ids, Signal, Slot, StreamCore, lock};
@@ -20,11 +21,16 @@ use crate::backoff::Backoff;
 use crate::envelope::Event;
 use crate::memory::{Reservation, Use};
 use crate::registry::Consumers;
-use crate::{Error, Options};
+use crate::{Error, Options, system};
 
 /// Whether the stream takes events.
 pub(crate) enum State {
     Open(Ring),
+    /// The ring takes no more events, because the stream is going idle.
+    Suspending(Ring),
+    Idle(Box<Idle>),
+    /// The stream's threads are starting.
+    Waking,
     /// The journal has failed, with this error.
     Unavailable(String),
     Closed,
@@ -37,13 +43,13 @@ pub(crate) struct Ring {
     /// The stream sequence of the ring's first event.
     pub(crate) base: Sequence,
     pub(crate) producer: DynamicProducer<Slot, Many>,
-    monitor: Monitor,
-    journal: Weak<Mutex<Parked>>,
+    pub(super) monitor: Monitor,
+    pub(super) journal: Weak<Mutex<Parked>>,
 }
 
 /// Holds the journal between batches. During that time, the stream's own thread may use it.
-struct Parked {
-    journal: Option<Box<Journal>>,
+pub(super) struct Parked {
+    pub(super) journal: Option<Box<Journal>>,
     /// Whether retention became due during a batch.
     is_due: bool,
 }
@@ -70,6 +76,9 @@ impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Open(ring) => f.debug_tuple("Open").field(&ring.base).finish(),
+            Self::Suspending(_) => f.write_str("Suspending"),
+            Self::Idle(_) => f.write_str("Idle"),
+            Self::Waking => f.write_str("Waking"),
             Self::Unavailable(reason) => f.debug_tuple("Unavailable").field(reason).finish(),
             Self::Closed => f.write_str("Closed"),
         }
@@ -82,21 +91,38 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
-/// Opens a stream and starts its threads.
-pub(super) fn start(
-    options: Options,
-    directory: &Path,
-) -> Result<(Arc<StreamCore>, Vec<JoinHandle<()>>), Error> {
+/// Why a ring has stopped without a failure.
+pub(super) enum Stopped {
+    Closed,
+    Idle,
+}
+
+/// Opens a stream. Unless the stream starts idle, this also starts its threads.
+pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
+    if options.idle_policy().is_some() {
+        let journal = journal_options(&options).open_suspended(directory.join("journal"))?;
+        let core = load(options, directory, journal.tail())?;
+        core.start_idle(journal);
+        return Ok(core);
+    }
     let journal = open_journal(&options, &directory)?;
-    let next = journal.next_sequence();
+    let core = load(options, directory, journal.tail())?;
+    let running = core.run(journal, 0)?;
+    core.spawn_threads(|core| core.supervise(Ok(running), 0, None)).inspect_err(|_| core.close())?;
+    Ok(core)
+}
+
+/// Restores the state of a stream whose journal has just been opened.
+fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
+    let next = tail.durable();
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
     let timers = Timers::open(&directory)?;
-    restore(&journal, &mut ids, &timers)?;
+    restore(&tail, &mut ids, &timers)?;
     let consumers = Consumers::open(&directory, options.order.as_deref())?;
     let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
     let committed = confirmer.as_ref().map_or(next, |it| it.position().unwrap_or(0).min(next));
-    let core = Arc::new(StreamCore {
+    let core = Arc::new_cyclic(|this| StreamCore {
         signal: Signal::new(committed),
         window: Window::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
@@ -110,41 +136,35 @@ pub(super) fn start(
         synced: next.into(),
         has_written: AtomicBool::new(false),
         is_standby: AtomicBool::new(options.is_standby),
-        state: Mutex::new(State::Closed),
-        tail: Mutex::new(journal.tail()),
+        state: Mutex::new(State::Waking),
+        tail: Mutex::new(tail),
+        threads: Mutex::default(),
+        idleness: Idleness::default(),
+        this: this.clone(),
         directory,
         options,
     });
     core.update_retention();
-    let running = core.run(journal, 0)?;
-    let writer = {
-        let core = Arc::clone(&core);
-        thread::Builder::new().name("stream".to_owned()).spawn(move || core.supervise(running))
-    };
-    let timers = {
-        let core = Arc::clone(&core);
-        thread::Builder::new().name("stream-timers".to_owned()).spawn(move || timer::run(&core))
-    };
-    let threads = [writer, timers].into_iter().collect::<Result<_, _>>().map_err(|error| {
-        core.close();
-        Error::Thread(error)
-    })?;
-    Ok((core, threads))
+    Ok(core)
 }
 
 pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journal, Error> {
-    let journal = disruptor_journal::Options::new()
+    Ok(journal_options(options).open(directory.join("journal"))?)
+}
+
+fn journal_options(options: &Options) -> disruptor_journal::Options {
+    disruptor_journal::Options::new()
+        .start_small(options.idle_policy().is_some())
         .segment_size(options.segment_size)
         .first_sequence(options.first_sequence)
         .retention(options.retention)
         .keep_at_most(options.keep_at_most)
-        .check(disruptor_journal::Check::Tail);
-    Ok(journal.open(directory.join("journal"))?)
+        .check(disruptor_journal::Check::Tail)
 }
 
 /// Reads recent events, to restore their ids and the timers that haven't fired.
-fn restore(journal: &Journal, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
-    let (tail, next) = (journal.tail(), journal.next_sequence());
+fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
+    let next = tail.durable();
     let ids_from = next - ids.window();
     let from = ids_from.min(timers.saved()).max(tail.first_sequence()?);
     let mut events = tail.follow(from)?;
@@ -162,10 +182,25 @@ fn restore(journal: &Journal, ids: &mut Ids, timers: &Timers) -> Result<(), Erro
 }
 
 impl StreamCore {
+    /// Starts the timer thread, and the stream's own thread, which runs `work`.
+    pub(super) fn spawn_threads(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) -> Result<(), Error> {
+        let named = |name: &str| (thread::Builder::new().name(name.to_owned()), Arc::clone(self));
+        let ((thread, core), generation) = (named("stream-timers"), self.timers.generation());
+        let timers = thread.spawn(move || timer::run(&core, generation)).map_err(Error::Thread)?;
+        let (thread, core) = named("stream");
+        let own = thread.spawn(move || work(&core)).inspect_err(|_| self.timers.retire_thread());
+        *lock(&self.threads) = vec![own.map_err(Error::Thread)?, timers];
+        Ok(())
+    }
+
     /// Starts a ring that writes to this journal.
-    fn run(self: &Arc<Self>, journal: Journal, epoch: usize) -> Result<Running<Handlers>, Error> {
+    pub(super) fn run(self: &Arc<Self>, journal: Journal, epoch: usize) -> Result<Running<Handlers>, Error> {
         let base = journal.next_sequence();
         *lock(&self.tail) = journal.tail();
+        self.update_retention();
         let parked = Arc::new(Mutex::new(Parked { journal: Some(Box::new(journal)), is_due: false }));
         let journal = Arc::downgrade(&parked);
         let write = Write {
@@ -185,37 +220,76 @@ impl StreamCore {
         let failed = |error: &dyn fmt::Display| Error::Thread(std::io::Error::other(error.to_string()));
         let pipeline = builder.build().map_err(|error| failed(&error))?;
         let (producer, running) = pipeline.spawn().map_err(|error| failed(&error))?;
-        *self.state() = State::Open(Ring { epoch, base, producer, monitor: running.monitor(), journal });
+        match &mut *self.state() {
+            State::Closed => running.monitor().drain(),
+            state => {
+                *state = State::Open(Ring { epoch, base, producer, monitor: running.monitor(), journal })
+            }
+        }
         Ok(running)
     }
 
-    /// Reopens the journal after each failure, until the stream is closed.
-    fn supervise(self: &Arc<Self>, mut running: Running<Handlers>) {
-        for epoch in 1.. {
-            let Err(failure) = self.join(running.may_be_idle()) else { break };
-            match self.recover(epoch, failure.to_string()) {
-                Some(again) => running = again,
+    /// Reopens the journal after each failure, until the stream is closed or goes idle. `started` is the
+    /// running ring, or the reason why the ring couldn't start.
+    pub(super) fn supervise(
+        self: &Arc<Self>,
+        mut started: Result<Running<Handlers>, String>,
+        epoch: usize,
+        mut activity: Option<Activity>,
+    ) {
+        for epoch in epoch + 1.. {
+            let reason = match started.and_then(|running| self.join(running.may_be_idle(), activity.as_mut()))
+            {
+                Ok(Stopped::Idle) => return,
+                Ok(Stopped::Closed) => break,
+                Err(reason) => reason,
+            };
+            // A stream that keeps failing must not prevent other streams from waking.
+            activity.iter_mut().for_each(Activity::settle);
+            match self.recover(epoch, reason) {
+                Some(again) => started = Ok(again),
                 None => break,
             }
         }
         self.end();
     }
 
-    /// Waits for the ring to stop. Meanwhile it applies retention by age, because the ring's stage only runs
-    /// when events arrive.
-    fn join(&self, mut running: Running<Handlers>) -> Result<Handlers, Failure> {
-        let Retention::Age(age) = self.options.retention else { return running.join() };
-        let period = (age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD);
+    /// Returns how often retention is applied, if events expire by age.
+    pub(super) fn retention_period(&self) -> Option<Duration> {
+        let Retention::Age(age) = self.options.retention else { return None };
+        Some((age / 10).clamp(MIN_RETENTION_PERIOD, MAX_RETENTION_PERIOD))
+    }
+
+    /// Waits for the ring to stop, or stops the ring when the stream goes idle. Meanwhile this applies
+    /// retention by age, because the ring's stage only runs when events arrive.
+    fn join(
+        &self,
+        mut running: Running<Handlers>,
+        mut activity: Option<&mut Activity>,
+    ) -> Result<Stopped, String> {
         let parked = if let State::Open(ring) = &*self.state() { ring.journal.clone() } else { Weak::new() };
+        let period = self.retention_period();
+        // A stream may have been woken only for its retention.
+        let mut retention_at = period.map(|period| Instant::now() + period * u32::from(activity.is_none()));
         loop {
-            running = match running.join_within(period) {
-                Err(JoinError::Overdue(overdue)) => overdue.running,
-                Err(JoinError::Failed(failure)) => return Err(failure),
-                Ok(handlers) => return Ok(handlers),
+            let check_at = activity.as_deref().map(Activity::next_check);
+            let Some(deadline) = retention_at.into_iter().chain(check_at).min() else {
+                return running.join().map(|_| Stopped::Closed).map_err(|failure| failure.to_string());
             };
-            self.update_retention();
-            if let Some(parked) = parked.upgrade() {
-                lock(&parked).apply_retention();
+            running = match running.join_within(deadline.saturating_duration_since(Instant::now())) {
+                Err(JoinError::Overdue(overdue)) => overdue.running,
+                Err(JoinError::Failed(failure)) => return Err(failure.to_string()),
+                Ok(_) => return Ok(Stopped::Closed),
+            };
+            if retention_at.is_some_and(|at| at <= Instant::now()) {
+                self.update_retention();
+                if let Some(parked) = parked.upgrade() {
+                    lock(&parked).apply_retention();
+                }
+                retention_at = period.map(|period| Instant::now() + period);
+            }
+            if let Some(suspension) = activity.as_deref_mut().and_then(|it| self.begin_suspension(it)) {
+                return self.suspend(suspension, running);
             }
         }
     }
@@ -229,7 +303,7 @@ impl StreamCore {
                 if matches!(*state, State::Closed) {
                     return None;
                 }
-                *state = State::Unavailable(reason);
+                *state = State::Unavailable(system::explain(&reason));
             }
             self.signal.wake();
             let closed = || self.is_closed().then_some(());
@@ -270,8 +344,10 @@ impl StreamCore {
     pub(super) fn close(&self) {
         self.consumers.fence.close();
         let before = std::mem::replace(&mut *self.state(), State::Closed);
-        if let State::Open(ring) = before {
-            ring.monitor.drain();
+        match before {
+            State::Open(ring) => ring.monitor.drain(),
+            State::Idle(idle) => self.close_idle(*idle),
+            _ => {}
         }
         self.signal.wake();
         self.timers.wake();

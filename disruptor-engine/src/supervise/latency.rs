@@ -1,6 +1,7 @@
 //! The latencies of events.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -27,7 +28,8 @@ const MAX_LATENCY: Duration = Duration::from_secs(3600);
 /// The distribution of latencies, accurate to 1 %.
 #[derive(Clone, PartialEq)]
 pub struct LatencyHistogram {
-    nanos: Histogram<u64>,
+    /// Copied on write, so that the status and the history of an idle stage share one histogram.
+    nanos: Arc<Histogram<u64>>,
     sum: Duration,
 }
 
@@ -36,7 +38,7 @@ impl Eq for LatencyHistogram {}
 impl Default for LatencyHistogram {
     fn default() -> Self {
         // The histogram starts at 2 KiB, and grows with the highest recorded latency.
-        Self { nanos: Histogram::new(2).expect("two digits are valid"), sum: Duration::ZERO }
+        Self { nanos: Arc::new(Histogram::new(2).expect("two digits are valid")), sum: Duration::ZERO }
     }
 }
 
@@ -49,7 +51,9 @@ impl fmt::Debug for LatencyHistogram {
 impl LatencyHistogram {
     pub(super) fn record(&mut self, latency: Duration, events: u64) {
         let latency = latency.min(MAX_LATENCY);
-        self.nanos.record_n(latency.as_nanos() as u64, events).expect("the histogram grows");
+        Arc::make_mut(&mut self.nanos)
+            .record_n(latency.as_nanos() as u64, events)
+            .expect("the histogram grows");
         self.sum = self.sum.saturating_add(latency.saturating_mul(events.try_into().unwrap_or(u32::MAX)));
     }
 
@@ -75,9 +79,9 @@ impl LatencyHistogram {
     /// Returns what was measured after `earlier`, or everything if the measurements have restarted since.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
-        let mut nanos = self.nanos.clone();
-        match (nanos.subtract(&earlier.nanos), self.sum.checked_sub(earlier.sum)) {
-            (Ok(()), Some(sum)) => Self { nanos, sum },
+        let mut nanos = Histogram::clone(&self.nanos);
+        match (nanos.subtract(&*earlier.nanos), self.sum.checked_sub(earlier.sum)) {
+            (Ok(()), Some(sum)) => Self { nanos: Arc::new(nanos), sum },
             _ => self.clone(),
         }
     }

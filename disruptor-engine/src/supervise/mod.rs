@@ -14,6 +14,7 @@
 mod batch;
 mod checkpoint;
 mod latency;
+mod park;
 mod progress;
 mod retry;
 mod status;
@@ -22,6 +23,7 @@ mod task;
 mod usage;
 
 pub use latency::{Latency, LatencyHistogram};
+pub use park::Parking;
 pub use progress::Progress;
 pub(crate) use retry::catch;
 pub use retry::{Failure, Retry};

@@ -39,7 +39,7 @@ pub struct Supervisor<T> {
     pub(super) named: Arc<Named>,
     pub(super) progress: Arc<Progress>,
     pub(super) retry: Retry,
-    stopper: Stopper,
+    pub(super) stopper: Stopper,
     /// Whether the task has state, or `None` if the task has yet to be started.
     pub(super) has_state: Option<bool>,
     pub(super) handled: Mark,
@@ -107,13 +107,24 @@ impl<T: Task> Supervisor<T> {
     }
 
     fn wait(&mut self, deadline: Option<Instant>) {
+        self.go_live();
+        self.consumer.core.signal.wait(deadline, || self.has_work().then_some(()));
+    }
+
+    /// Asks the stream to keep new batches in memory, unless the task is paused.
+    pub(super) fn go_live(&mut self) {
+        if self.awaited.is_none() {
+            self.consumer.go_live();
+        }
+    }
+
+    /// Whether the wait after a [`Step::Idle`] is over.
+    pub(super) fn has_work(&self) -> bool {
         let Some(awaited) = self.awaited else {
-            self.consumer.wait(deadline);
-            return;
+            return self.consumer.is_available(self.consumer.next).is_some();
         };
         let signal = &self.consumer.core.signal;
-        let is_over = || signal.committed() > awaited || signal.has_ended() || self.stopper.is_stopped();
-        signal.wait(deadline, || is_over().then_some(()));
+        signal.committed() > awaited || signal.has_ended() || self.stopper.is_stopped()
     }
 
     /// Whether the stream has ended, so that there is no point in running the supervisor again.

@@ -2,6 +2,7 @@
 
 mod watch;
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -153,8 +154,41 @@ impl Follow {
 /// Follows a journal from other threads of the writer's process.
 #[derive(Clone, Debug)]
 pub struct Tail {
-    pub(crate) directory: Directory,
+    pub(crate) location: Location,
     pub(crate) shared: Arc<Shared>,
+}
+
+/// How a [`Tail`] finds the journal's files.
+#[derive(Clone, Debug)]
+pub(crate) enum Location {
+    Open(Directory),
+    /// The tail of a suspended journal holds no file descriptor, and opens the directory for each use.
+    Closed {
+        path: Arc<Path>,
+        journal: u64,
+    },
+}
+
+impl Location {
+    /// Returns the directory. Fails if the path leads to another journal.
+    pub(crate) fn directory(&self) -> Result<Directory, Error> {
+        match self {
+            Self::Open(directory) => Ok(directory.clone()),
+            Self::Closed { path, journal } => {
+                let directory = Directory::open(path)?;
+                if locate::journal_id(&directory)? == Some(*journal) {
+                    Ok(directory)
+                } else {
+                    Err(replaced(path))
+                }
+            }
+        }
+    }
+}
+
+/// Returns the error for a suspended journal whose files have changed.
+pub(crate) fn replaced(path: &Path) -> Error {
+    Error::io("reopen", path)(io::Error::other("its files were removed or replaced while it was suspended"))
 }
 
 impl Tail {
@@ -169,7 +203,7 @@ impl Tail {
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event.
     pub fn follow(&self, from: Sequence) -> Result<Follow, Error> {
-        Follow::new(&self.directory, from, Source::Writer(Arc::clone(&self.shared)))
+        Follow::new(&self.location.directory()?, from, Source::Writer(Arc::clone(&self.shared)))
     }
 
     /// The sequence of the oldest retained event.
@@ -177,7 +211,7 @@ impl Tail {
     /// # Errors
     /// [`Error::Io`], [`Error::Damaged`].
     pub fn first_sequence(&self) -> Result<Sequence, Error> {
-        locate::first_sequence(&self.directory)
+        locate::first_sequence(&self.location.directory()?)
     }
 
     /// Makes retention keep all events from this sequence on, up to

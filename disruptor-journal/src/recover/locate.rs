@@ -56,6 +56,14 @@ pub(crate) fn first_sequence(directory: &Directory) -> Result<Sequence, Error> {
     first.map(|segment| segment.first).ok_or_else(|| Error::NoJournal { path: directory.path().to_owned() })
 }
 
+/// Returns the number that identifies the journal in this directory, or `None` if it has no segment.
+pub(crate) fn journal_id(directory: &Directory) -> Result<Option<u64>, Error> {
+    retry(|| match Listing::of(directory)?.segments.first() {
+        Some((id, path)) => Ok(Some(SegmentReader::open(path, *id)?.head().journal)),
+        None => Ok(None),
+    })
+}
+
 /// Reads the beginning of a segment. `None` if it has no frame.
 fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
     let mut reader = SegmentReader::open(path, id)?;

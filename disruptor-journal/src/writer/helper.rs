@@ -36,8 +36,19 @@ enum Task {
     Sync(SyncSender<Result<(), Error>>),
     /// Apply retention. The segment with this number is known to have a durable frame.
     Retain(Option<u64>),
+    /// Reply whether a segment is being prepared.
+    IsBusy(SyncSender<Result<bool, Error>>),
+    /// Reply with the state that a later helper needs.
+    Report(SyncSender<Result<Report, Error>>),
     /// End the thread.
     End,
+}
+
+/// What a helper knows about the segments.
+pub(super) struct Report {
+    pub(super) full: Vec<SealedSegment>,
+    /// How far the current segment is filled, or `None` if it is filled to its end.
+    pub(super) filled: Option<u64>,
 }
 
 /// A handle for sending requests to the helper from other threads.
@@ -122,6 +133,20 @@ impl Helper {
     /// Fills the current segment at least up to this offset. Returns how far it is filled.
     pub(crate) fn fill(&self, to: u64) -> Result<u64, Error> {
         self.ask(|answer| Task::Fill(to, answer))
+    }
+
+    /// Whether the thread is preparing a segment.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.ask(Task::IsBusy).unwrap_or(false)
+    }
+
+    pub(super) fn report(&self) -> Result<Report, Error> {
+        self.ask(Task::Report)
+    }
+
+    /// Takes the next segment, if it has been prepared.
+    pub(super) fn take_prepared(&self) -> Option<Segment> {
+        self.ready.take(0)
     }
 
     fn ask<T>(&self, task: impl FnOnce(SyncSender<Result<T, Error>>) -> Task) -> Result<T, Error> {
@@ -245,6 +270,12 @@ impl Work {
                 let _ = answer.send(if self.failed { failed() } else { Ok(()) });
             }
             Task::Retain(begun) => self.retain(begun),
+            Task::IsBusy(answer) => {
+                let _ = answer.send(Ok(self.supply.is_busy()));
+            }
+            Task::Report(answer) => {
+                let _ = answer.send(Ok(Report { full: self.full.clone(), filled: self.supply.filled() }));
+            }
             Task::End => self.ended = true,
         }
     }

@@ -18,7 +18,7 @@ use ahead::Ahead;
 use batch::{Batch, Refused, Seal};
 use early::EarlyWriter;
 pub(crate) use helper::{Helper, HelperHandle};
-pub(crate) use segment::{Segment, SegmentFactory};
+pub(crate) use segment::{ClosedSegment, Segment, SegmentFactory};
 
 use crate::encode::Encoder;
 use crate::error::Error;
@@ -57,8 +57,10 @@ pub(crate) struct Writer {
 }
 
 /// The position at which a writer begins.
+#[derive(Debug)]
 pub(crate) struct WriterStart {
-    pub(crate) segment: Segment,
+    /// The epoch of the journal's last frame.
+    pub(crate) epoch: u64,
     pub(crate) at: u64,
     pub(crate) index: Index,
     /// The sequence of the segment's first event.
@@ -66,10 +68,18 @@ pub(crate) struct WriterStart {
     pub(crate) next: Sequence,
 }
 
+/// The segments with which a writer begins.
+pub(crate) struct Segments {
+    /// The segments before the current one, oldest first.
+    pub(crate) full: Vec<SealedSegment>,
+    pub(crate) current: Segment,
+    /// The next segment, if it already exists.
+    pub(crate) prepared: Option<Segment>,
+}
+
 /// The settings of a writer.
 pub(crate) struct WriterConfig {
     pub(crate) journal: u64,
-    pub(crate) epoch: u64,
     pub(crate) sync: SyncPolicy,
     pub(crate) frame_size: usize,
     /// The maximum size of a frame's body in bytes.
@@ -86,21 +96,22 @@ impl Writer {
     pub(crate) fn new(
         config: &WriterConfig,
         start: WriterStart,
+        segment: Segment,
         helper: Helper,
         shared: Arc<Shared>,
     ) -> Result<Self, Error> {
         // Unless every batch is synced, early writes only reach the page cache and don't help.
         let piece = if config.sync == SyncPolicy::Batch { config.piece } else { usize::MAX };
         let mut batch = Batch::new(config.frame_size, config.most, piece);
-        batch.go_to(&start.segment.lead(start.at)?);
+        batch.go_to(&segment.lead(start.at)?);
         Ok(Self {
             journal: config.journal,
-            epoch: config.epoch,
+            epoch: start.epoch + 1,
             sync: config.sync,
             batch,
             next: start.next,
             written: start.next,
-            segment: start.segment,
+            segment,
             segment_first: start.first,
             at: start.at,
             index: start.index,
@@ -330,12 +341,32 @@ impl Writer {
 
     /// Marks the journal as closed, makes everything durable, and ends the helper.
     pub(crate) fn close(&mut self) -> Result<(), Error> {
+        self.mark_closed()?;
+        self.helper.end()
+    }
+
+    fn mark_closed(&mut self) -> Result<(), Error> {
         self.discard();
         self.take_back()?;
         if self.sync != SyncPolicy::Batch {
             self.helper.handle()?.sync()?;
         }
-        self.mark(Kind::Closed)?;
-        self.helper.end()
+        self.mark(Kind::Closed)
+    }
+
+    /// Like [`close`](Self::close), but returns the state with which a later writer continues.
+    pub(crate) fn suspend(&mut self) -> Result<(WriterStart, Segments), Error> {
+        self.mark_closed()?;
+        let report = self.helper.report()?;
+        self.helper.end()?;
+        let start = WriterStart {
+            epoch: self.epoch,
+            at: self.at,
+            index: std::mem::take(&mut self.index),
+            first: self.segment_first,
+            next: self.next,
+        };
+        let current = Segment { filled: report.filled.unwrap_or(self.segment.size), ..self.segment.clone() };
+        Ok((start, Segments { full: report.full, current, prepared: self.helper.take_prepared() }))
     }
 }

@@ -11,6 +11,7 @@ use super::zeroes::{self, PIECE};
 use crate::error::Error;
 use crate::format::names::Name;
 use crate::format::{frame, segment};
+use crate::options::{Options, SyncPolicy};
 use crate::recover::Listing;
 use crate::storage::{self, BLOCK, Direct, Directory, Entry};
 
@@ -28,7 +29,28 @@ pub(crate) struct Segment {
     pub(crate) filled: u64,
 }
 
+/// A segment whose file is closed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClosedSegment {
+    id: u64,
+    size: u64,
+    filled: u64,
+}
+
+impl ClosedSegment {
+    pub(crate) fn open(self, factory: &SegmentFactory) -> Result<Segment, Error> {
+        let path = Name::Segment(self.id).within(&factory.directory);
+        let opened = Segment::of(self.id, storage::open(&path)?, &path, self.size, factory.direct);
+        Ok(Segment { filled: self.filled, ..opened })
+    }
+}
+
 impl Segment {
+    /// Returns what is needed to open the segment again.
+    pub(crate) fn closed(&self) -> ClosedSegment {
+        ClosedSegment { id: self.id, size: self.size, filled: self.filled }
+    }
+
     /// Opens an existing segment.
     pub(crate) fn open(path: &Entry, head: &segment::SegmentHead, directly: bool) -> Result<Self, Error> {
         let file = storage::open(path)?;
@@ -91,6 +113,9 @@ impl Segment {
 /// The size of a journal's first segment, unless `segment_size` is smaller.
 pub(super) const FIRST_SEGMENT_BYTES: u64 = 256 << 10;
 
+/// The size of the first segment with [`Options::start_small`].
+const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
+
 /// Creates the segments of a journal: each is twice as large as the previous one, up to the maximum.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFactory {
@@ -102,15 +127,34 @@ pub(crate) struct SegmentFactory {
     pub(crate) filled: bool,
     /// Segments are written directly, where that is possible.
     pub(crate) direct: bool,
+    starts_small: bool,
 }
 
 impl SegmentFactory {
+    pub(crate) fn new(options: &Options, directory: &Directory, journal: u64) -> Self {
+        Self {
+            directory: directory.clone(),
+            journal,
+            largest: options.segment_size,
+            // Direct writes and zero-filled segments only help when every batch is synced.
+            filled: options.sync != SyncPolicy::None,
+            direct: options.sync == SyncPolicy::Batch,
+            starts_small: options.starts_small,
+        }
+    }
+
+    /// Whether the segment after `current` is created in advance.
+    pub(super) fn prepares_after(&self, current: &Segment) -> bool {
+        !self.starts_small || current.size >= FIRST_SEGMENT_BYTES.min(self.largest)
+    }
+
     /// Makes the first segment of a journal that begins with this sequence.
     ///
     /// If that sequence is above 0, this is segment 2, because readers assume that segment 1 begins at 0.
     pub(crate) fn first(&self, first: Sequence) -> Result<Segment, Error> {
         let id = if first == 0 { 1 } else { 2 };
-        let mut draft = self.create(id, FIRST_SEGMENT_BYTES.min(self.largest))?;
+        let size = if self.starts_small { SMALL_SEGMENT_BYTES } else { FIRST_SEGMENT_BYTES };
+        let mut draft = self.create(id, size.min(self.largest))?;
         while !draft.is_filled() {
             draft.fill_piece()?;
         }

@@ -34,7 +34,7 @@ impl Ready {
 enum Next {
     Due,
     Begun(Draft),
-    /// It is ready, or could not be prepared ahead.
+    /// The segment is ready, or won't be prepared ahead.
     Done,
 }
 
@@ -56,7 +56,8 @@ pub(super) struct Supply {
 impl Supply {
     /// Prepares the segment after `current`, unless `ready` holds it already.
     pub(super) fn new(factory: SegmentFactory, current: &Segment, ready: Ready) -> Result<Self, Error> {
-        let next = if ready.lock().is_some() { Next::Done } else { Next::Due };
+        let is_due = ready.lock().is_none() && factory.prepares_after(current);
+        let next = if is_due { Next::Due } else { Next::Done };
         let (id, size) = (current.id + 1, factory.size_after(current.size));
         let mut supply = Self { factory, filling: None, is_stuck: false, next, id, size, ready };
         supply.fill_behind(current)?;
@@ -69,7 +70,12 @@ impl Supply {
         self.filling = self.filling.take().filter(|filling| filling.id == current.id);
         let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST_SEGMENT_BYTES));
         (self.id, self.size) = (current.id + 1, self.factory.size_after(current.size).min(enough));
-        self.next = Next::Due;
+        self.next = if self.factory.prepares_after(current) { Next::Due } else { Next::Done };
+    }
+
+    /// Returns how far the current segment is filled, or `None` if it is filled to its end.
+    pub(super) fn filled(&self) -> Option<u64> {
+        self.filling.as_ref().map(|segment| segment.filled)
     }
 
     /// True if there is something to prepare.
@@ -162,7 +168,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("it opens");
         let size = 3 * PIECE;
-        let factory = SegmentFactory { directory, journal: 1, largest: size, filled: true, direct: false };
+        let factory = SegmentFactory::new(&crate::Options::new().segment_size(size), &directory, 1);
         let first = factory.first(0).expect("there is room");
         let mut supply = Supply::new(factory, &first, Ready::default()).expect("it starts");
         supply.size = size;

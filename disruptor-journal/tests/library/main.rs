@@ -10,3 +10,4 @@ mod expiry;
 mod journal;
 mod property;
 mod stage;
+mod suspend;

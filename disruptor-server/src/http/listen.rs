@@ -54,10 +54,13 @@ const TLS_BYTES: usize = 24 << 10;
 /// The maximum size of a request's line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
+/// How often the server logs that a limit of the OS keeps it from accepting connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Accepts connections until the server stops, and then waits until all connections have closed.
 pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     let mut connections = JoinSet::new();
-    let mut stops = app.stops();
+    let (mut stops, mut logged_at) = (app.stops(), None);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -90,7 +93,15 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
             }
             // The client has disconnected, or this process has too many open files. Both errors are
             // transient.
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            Err(error) => {
+                if let Some(advice) = disruptor_engine::system::advice_for(&error.to_string())
+                    && logged_at.is_none_or(|at: Instant| at.elapsed() >= LOG_INTERVAL)
+                {
+                    crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
+                    logged_at = Some(Instant::now());
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
         }
     }
     drop(listener);

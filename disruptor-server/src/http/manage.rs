@@ -126,6 +126,7 @@ pub(super) async fn create(State(app): State<Shared>, Payload(body): Payload) ->
     ),
 )]
 pub(super) async fn list(State(app): State<Shared>) -> Response {
+    app.pipelines.opened().await;
     let outages = app.outages();
     let list: Vec<_> = app.pipelines.list().iter().map(|it| outages.apply(it.pipeline.report())).collect();
     json(StatusCode::OK, &list)

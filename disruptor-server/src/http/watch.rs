@@ -25,6 +25,7 @@ use crate::util::lock;
     ),
 )]
 pub(super) async fn alerts(State(app): State<Shared>) -> Result<Response, Failure> {
+    app.pipelines.opened().await;
     let overview = blocking(move || app.observer.evaluate(&AlertOverrides::default())).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
 }
@@ -47,6 +48,7 @@ pub(super) async fn overview(
     State(app): State<Shared>,
     Query(overrides): Query<AlertOverrides>,
 ) -> Result<Response, Failure> {
+    app.pipelines.opened().await;
     let memory = Some(crate::memory::status(&app.memory));
     let mut overview = blocking(move || app.observer.evaluate(&overrides)).await?;
     overview.memory = memory;

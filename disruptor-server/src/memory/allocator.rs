@@ -9,8 +9,9 @@ mod platform {
     use libc::{M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, c_int};
 
     /// Larger allocations get their own mapping, which is removed when they are freed. The buffers that
-    /// ordinary requests and readers use are smaller, and are reused without page faults.
-    const MMAP_THRESHOLD_BYTES: c_int = 4 << 20;
+    /// ordinary requests and readers use are smaller, and are reused without page faults. A ring of the
+    /// default size is larger, so a pipeline that goes idle returns its ring to the operating system.
+    const MMAP_THRESHOLD_BYTES: c_int = 1280 << 10;
 
     /// The free memory that an arena may keep at its end.
     const TRIM_THRESHOLD_BYTES: c_int = 16 << 20;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Instant;
 
 /// The total and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub(super) struct Space {
 pub(super) struct DiskUse {
     pub(super) space: Option<Space>,
     pub(super) bytes_by_source: BTreeMap<String, u64>,
+    /// When the measurement began, and when the last measurement that included idle sources began.
+    pub(super) began: Option<(Instant, Instant)>,
 }
 
 /// Returns the space on the disk that holds this directory, if the OS reports it.

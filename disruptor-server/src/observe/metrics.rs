@@ -120,6 +120,9 @@ impl Collector for Scrape {
             self.encode_server(http, &mut encoder)?;
         }
         self.encode_pipelines(&mut encoder)?;
+        let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
+        let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
+        family(&mut encoder, "pipeline_idle", "1 while the pipeline has released its threads", idle)?;
         self.encode_stages(&mut encoder)?;
         self.encode_services(&mut encoder)?;
         for (name, help, read) in REPLICAS.into_iter().filter(|_| !self.replicas.is_empty()) {

@@ -20,13 +20,14 @@ mod services;
 mod source;
 mod watch;
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Instant, SystemTime};
 
 use disruptor_api::{Alert, AlertOverrides, HealthStatus, Overview, PipelineState, PipelineStatus, build};
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 use disruptor_engine::config::ConfigError;
+use disruptor_engine::system::LimitUse;
 use disruptor_runtime::Monitor;
 
 use crate::cluster::Cluster;
@@ -50,29 +51,33 @@ pub(crate) struct Observer {
     pipelines: Arc<Pipelines>,
     cluster: Option<Arc<Cluster>>,
     embedded: Mutex<Embedded>,
-    pub(crate) history: Mutex<History>,
+    /// Read at its first use, because the file of a large server would delay the start.
+    pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
     detector: Detector,
     /// Held while sources are sampled and judged, so that the rules get their readings in order.
     alerts: Mutex<Alerts>,
     /// The result of the last evaluation. Probes and scrapes use it, so that they never wait for a disk.
     last_alerts: Mutex<Vec<Alert>>,
     disk: Mutex<DiskUse>,
+    /// The last measurement of how close the process is to the limits of the OS.
+    limits: Mutex<Vec<LimitUse>>,
 }
 
 impl Observer {
-    /// Reads the history that an earlier run has saved.
+    /// Creates an observer that continues the history of an earlier run.
     pub(crate) fn open(pipelines: Arc<Pipelines>, cluster: Option<Arc<Cluster>>, embedded: Embedded) -> Self {
-        // The server also works without its history.
-        let history = History::open(&pipelines.directory().join(HISTORY_FILE)).unwrap_or_default();
+        let path = pipelines.directory().join(HISTORY_FILE);
         Self {
             pipelines,
             cluster,
             embedded: Mutex::new(embedded),
-            history: Mutex::new(history),
+            // The server also works without its history.
+            history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
             alerts: Mutex::default(),
             last_alerts: Mutex::default(),
             disk: Mutex::default(),
+            limits: Mutex::default(),
         }
     }
 
@@ -144,6 +149,7 @@ impl Observer {
         let samples = self.samples(&outages, |_| true);
         let space = disk::space(self.pipelines.directory());
         let mut observed = Observed { samples, outages, space, ..Observed::default() };
+        observed.limits.clone_from(&lock(&self.limits));
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
             observed.letters.extend(hosted.settled.open_letters().map(|letters| (name, letters)));

@@ -2,7 +2,7 @@
 //! kind of source.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_api::{PipelineStatus, StageDefinition};
 use disruptor_engine::AlertLimits;
@@ -18,6 +18,11 @@ pub(crate) trait Source: Send + Sync {
 
     /// Returns the directory with its files, if it has any.
     fn directory(&self) -> Option<PathBuf>;
+
+    /// Returns since when the source has been idle, if it is idle.
+    fn idle_since(&self) -> Option<Instant> {
+        None
+    }
 }
 
 /// The state of a source at one moment.
@@ -32,6 +37,8 @@ pub(crate) struct Sample {
     /// Whether the source is a served pipeline that isn't open. In that case, only its name and state are
     /// known.
     pub(super) is_closed: bool,
+    /// Whether the source is a served pipeline that has released its threads.
+    pub(super) is_idle: bool,
 }
 
 #[derive(Debug, Default)]
@@ -81,12 +88,17 @@ impl Source for Hosted {
             stages: stages.collect(),
             limits,
             has_counts: status.service.is_none(),
+            is_idle: self.idle_since().is_some(),
             ..Sample::new(status)
         }
     }
 
     fn directory(&self) -> Option<PathBuf> {
         self.pipeline.stream().directory().parent().map(PathBuf::from)
+    }
+
+    fn idle_since(&self) -> Option<Instant> {
+        self.pipeline.stream().idle_since()
     }
 }
 

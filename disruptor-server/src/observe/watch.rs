@@ -1,5 +1,6 @@
 //! The background thread that evaluates the alerts, records the history and measures disk use.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -7,9 +8,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::AlertOverrides;
 use disruptor_cluster::replication::Role;
+use disruptor_engine::system::LimitUse;
 
 use super::disk::{self, DiskUse};
 use super::history::History;
+use super::source::Source;
 use super::{HISTORY_FILE, Observer, Outages};
 use crate::util::{lock, log};
 
@@ -24,6 +27,9 @@ const IDLE_RATIO: u32 = 50;
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// How often the disk use of idle pipelines is measured. Only their stages can change their files.
+const IDLE_DISK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The background thread. Dropping this value stops the thread.
 #[derive(Debug)]
@@ -65,6 +71,7 @@ impl Observer {
                 (recorded, next_alerts) = (now, now);
                 next_point = Instant::now() + History::until_next_point(SystemTime::now());
                 self.measure_disk();
+                *lock(&self.limits) = LimitUse::measure();
                 self.share_settled();
             }
             if now >= next_alerts {
@@ -88,18 +95,33 @@ impl Observer {
 
     /// Adds a point to the history of each source.
     fn record(&self, elapsed: Duration) {
+        // The history would forget the pipelines that aren't open yet.
+        if self.pipelines.is_opening() {
+            return;
+        }
         let samples = self.samples(&Outages::default(), |_| true);
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
 
     fn measure_disk(&self) {
-        let directories = self.sources().into_iter().filter_map(|(name, it)| Some((name, it.directory()?)));
+        let (now, before) = (Instant::now(), lock(&self.disk).clone());
+        let began = before.began.filter(|(_, with_idle)| now - *with_idle < IDLE_DISK_INTERVAL);
+        let describe = |(name, source): (String, Arc<dyn Source>)| {
+            let is_unchanged = source.idle_since().zip(began).is_some_and(|(since, (last, _))| since < last);
+            let known = before.bytes_by_source.get(&name).copied().filter(|_| is_unchanged);
+            Some((name, known, source.directory()?))
+        };
         // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
         // close.
-        let directories: Vec<_> = directories.collect();
-        let used = directories.into_iter().map(|(name, directory)| (name, disk::used_bytes(&directory)));
-        let measured =
-            DiskUse { space: disk::space(self.pipelines.directory()), bytes_by_source: used.collect() };
+        let sources: Vec<_> = self.sources().into_iter().filter_map(describe).collect();
+        let measure = |(name, known, directory): (_, Option<u64>, PathBuf)| {
+            (name, known.unwrap_or_else(|| disk::used_bytes(&directory)))
+        };
+        let measured = DiskUse {
+            space: disk::space(self.pipelines.directory()),
+            bytes_by_source: sources.into_iter().map(measure).collect(),
+            began: Some((now, began.map_or(now, |(_, with_idle)| with_idle))),
+        };
         *lock(&self.disk) = measured;
     }
 

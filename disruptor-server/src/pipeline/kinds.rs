@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use disruptor_api::Problem;
+use disruptor_engine::IdlePolicy;
 use disruptor_engine::memory::Budget;
 
 use crate::inlet::Inlet;
@@ -20,6 +21,8 @@ pub struct StageKinds {
     /// What inputs may use.
     pub(super) sources: Sources,
     pub(crate) services: Services,
+    /// Lets local pipelines go idle. Without a server, pipelines keep their threads.
+    pub(crate) idle: Option<IdlePolicy>,
 }
 
 impl StageKinds {
@@ -66,6 +69,7 @@ impl StageKinds {
         let mut kinds = self.clone();
         (kinds.stages.neighbours, kinds.services) = (Arc::default(), Services::default());
         kinds.stages.crashes = Arc::default();
+        kinds.idle = None;
         kinds
     }
 

@@ -5,7 +5,8 @@
 //! | `definition` | the limits of a pipeline's own settings |
 //! | `flow` | the order of the stages, read from the arrow language and checked |
 //! | `kinds` | what definitions can use |
-//! | `worker` | the thread of a stage: batches, repetitions, positions |
+//! | `running`, `runner` | starts and stops the stages, and gives a stage a thread while it has work |
+//! | `worker` | the task of a stage: batches, retries, positions |
 //! | `examples` | tries the examples of a definition |
 //! | `topology` | the order as data and as drawings |
 //! | `released` | the functions that take or return frozen views |
@@ -16,12 +17,14 @@ mod examples;
 mod flow;
 mod kinds;
 mod released;
+mod runner;
 mod running;
 mod topology;
 mod worker;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -32,7 +35,7 @@ use disruptor_engine::config::Keep;
 pub use disruptor_engine::config::Problem;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files};
+use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream, files, system};
 
 pub(crate) use examples::run_examples;
 pub use examples::{Difference, ExampleResult};
@@ -55,7 +58,7 @@ pub use crate::stages::reader::Reader;
 use crate::stages::view::{Passage, PureStage, View};
 use crate::stages::{self, Membership};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
-pub(crate) use crate::stages::{Delivery, Relay, check_together};
+pub(crate) use crate::stages::{Delivery, Relay, check_together, targets};
 use crate::util::lock;
 
 /// The file in a pipeline's directory that has its definition.
@@ -69,7 +72,7 @@ pub(crate) const STREAM: &str = "stream";
 const STAGES_NOTE: &str = "stages";
 const STOPPED: &[u8] = b"stopped";
 
-/// A durable stream with its stages. Each stage runs on its own thread.
+/// A durable stream with its stages. Each stage runs on its own thread, unless the pipeline is idle.
 #[derive(Debug)]
 pub struct Pipeline {
     directory: PathBuf,
@@ -127,6 +130,21 @@ impl Plan {
         }
     }
 
+    fn stream_options(
+        &self,
+        definition: &api::Definition,
+        kinds: &StageKinds,
+    ) -> Result<Options, Vec<api::Problem>> {
+        let mut options = stream_options(definition, &self.flow);
+        if let Some(host) =
+            kinds.services.owner_of(&definition.name).filter(|_| !services::is_log(definition))
+        {
+            options = host.outputs_options(options);
+        }
+        crate::memory::attach(options, kinds.memory().account(&definition.name))
+            .map_err(|problem| vec![problem])
+    }
+
     /// Returns the filters and maps upstream of a stage. With `with_itself`, the stage is included if it is a
     /// filter or a map.
     fn view(&self, stage: &str, with_itself: bool) -> View {
@@ -147,10 +165,23 @@ impl Pipeline {
         definition: api::Definition,
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
-        let failed = |error: &dyn std::fmt::Display| vec![api::Problem::new(error.to_string())];
-        let options = Self::stream_options(&definition, kinds)?;
+        Self::open_with(directory, definition, read_definition(directory).ok(), kinds)
+    }
+
+    /// Like [`new`](Self::new), for a caller that has already read the `stored` definition.
+    pub(crate) fn open_with(
+        directory: &Path,
+        definition: api::Definition,
+        stored: Option<api::Definition>,
+        kinds: &StageKinds,
+    ) -> Result<Self, Vec<api::Problem>> {
+        let plan = Plan::new(&definition, kinds)?;
+        let options = plan.stream_options(&definition, kinds)?;
+        // A service keeps its publishers and its threads, so its streams stay active.
+        let policy = kinds.idle.clone().filter(|_| definition.service.is_none());
+        let options = policy.into_iter().fold(options, Options::idle);
         let stream = options.open(directory.join(STREAM)).map_err(|error| failed(&error))?;
-        let pipeline = Self::with_stream(directory, definition, kinds, stream)?;
+        let pipeline = Self::assemble(directory, (definition, plan), stored, kinds, stream)?;
         pipeline.resume();
         Ok(pipeline)
     }
@@ -163,8 +194,17 @@ impl Pipeline {
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        let failed = |error: &dyn std::fmt::Display| vec![api::Problem::new(error.to_string())];
-        let before = read_definition(directory).ok();
+        Self::assemble(directory, (definition, plan), read_definition(directory).ok(), kinds, stream)
+    }
+
+    /// `before` is the definition that the directory has now.
+    fn assemble(
+        directory: &Path,
+        (definition, plan): (api::Definition, Plan),
+        before: Option<api::Definition>,
+        kinds: &StageKinds,
+        stream: Stream,
+    ) -> Result<Self, Vec<api::Problem>> {
         write_definition(directory, &definition).map_err(|error| {
             failed(&format_args!("cannot write {}: {error}", directory.join(DEFINITION).display()))
         })?;
@@ -211,25 +251,13 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        let mut options = stream_options(definition, &Plan::new(definition, kinds)?.flow);
-        if let Some(host) =
-            kinds.services.owner_of(&definition.name).filter(|_| !services::is_log(definition))
-        {
-            options = host.outputs_options(options);
-        }
-        crate::memory::attach(options, kinds.memory().account(&definition.name))
-            .map_err(|problem| vec![problem])
+        Plan::new(definition, kinds)?.stream_options(definition, kinds)
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.
     #[must_use]
     pub fn exists(directory: &Path) -> bool {
         directory.join(DEFINITION).is_file()
-    }
-
-    /// Opens the pipeline that [`new`](Self::new) created in this directory.
-    pub(crate) fn reopen(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
-        Self::new(directory, read_definition(directory)?, kinds)
     }
 
     /// Checks a definition without creating anything.
@@ -426,6 +454,10 @@ impl Pipeline {
     }
 }
 
+fn failed(error: &dyn std::fmt::Display) -> Vec<api::Problem> {
+    vec![api::Problem::new(system::explain(error))]
+}
+
 /// Removes the directory of a deleted pipeline, if the directory exists.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), api::Problem> {
     let if_there = |result: std::io::Result<()>| match result {
@@ -500,5 +532,9 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
 
 fn write_definition(directory: &Path, definition: &api::Definition) -> std::io::Result<()> {
     // The definition contains secrets, so only the owner may read the file.
-    files::replace_with_mode(&directory.join(DEFINITION), stages::to_stored(definition)?.as_bytes(), 0o600)
+    let (path, text, mode) = (directory.join(DEFINITION), stages::to_stored(definition)?, 0o600);
+    let is_current = fs::metadata(&path).is_ok_and(|it| it.permissions().mode() & 0o777 == mode)
+        && fs::read(&path).is_ok_and(|stored| stored == text.as_bytes());
+    // Skipping the two syncs matters when a server opens thousands of pipelines.
+    if is_current { Ok(()) } else { files::replace_with_mode(&path, text.as_bytes(), mode) }
 }

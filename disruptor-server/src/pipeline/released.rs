@@ -26,7 +26,7 @@ impl Pipeline {
     /// # Errors
     /// Fails for the same reasons as [`new`](Self::new), or if the directory contains no pipeline.
     pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
-        Self::reopen(directory, kinds).map_err(list)
+        super::read_definition(directory).and_then(|stored| Self::new(directory, stored, kinds)).map_err(list)
     }
 
     /// Equivalent to [`validate`](Self::validate).

@@ -3,14 +3,16 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, StageCounts, StageStatus, build};
-use disruptor_engine::supervise::{AgentState, Counts, Progress, Status};
-use disruptor_engine::{BoxError, Start, Stopper, Stream};
+use disruptor_engine::supervise::{AgentState, Counts, Parking, Progress, Status};
+use disruptor_engine::{BoxError, Start, Stopper, Stream, system};
 
 use super::flow::{JOURNAL, REPLICATE};
+use super::runner::Runner;
 use super::worker::Worker;
 use super::{Plan, StageKinds};
 use crate::stages::crashes::PipelineCrashes;
@@ -48,14 +50,15 @@ struct Running {
     /// `None` if the stage was never started.
     stopper: Option<Stopper>,
     progress: Arc<Progress>,
-    has_thread: bool,
+    /// Whether the stage's supervisor exists. It has no thread while the pipeline is idle.
+    is_alive: bool,
 }
 
 impl Running {
-    fn without_thread(name: &str, stopper: Option<Stopper>) -> Self {
+    fn stopped(name: &str, stopper: Option<Stopper>) -> Self {
         let progress = Arc::new(Progress::new(name));
         progress.set_state(AgentState::Stopped);
-        Self { stopper, progress, has_thread: false }
+        Self { stopper, progress, is_alive: false }
     }
 }
 
@@ -63,14 +66,14 @@ impl Stage {
     /// Starts the stage unless it is running. A stuck stage resumes once it is unblocked.
     fn start(&self, stream: &Stream) {
         let mut running = lock(&self.running);
-        if running.has_thread {
+        if running.is_alive {
             running.stopper.iter().for_each(Stopper::resume);
             return;
         }
         *running = self.spawn(stream).unwrap_or_else(|error| {
             // The stage's status reports the failure, and the other stages keep running.
-            let failed = Running::without_thread(&self.name, Some(stream.consumer(Start::Live).stopper()));
-            failed.progress.set_error(error.to_string());
+            let failed = Running::stopped(&self.name, Some(stream.consumer(Start::Live).stopper()));
+            failed.progress.set_error(system::explain(&error));
             failed
         });
     }
@@ -79,25 +82,27 @@ impl Stage {
         let consumer = stream.named(&self.name, Start::First)?;
         let (stopper, progress) = (consumer.stopper(), Arc::new(Progress::new(&self.name)));
         let guarded = (consumer, self.crashes.guard(&self.name, stream.committed()));
-        let mut supervisor =
+        let supervisor =
             Worker::supervised(&self.name, self.recipe.clone(), self.view.clone(), guarded, &progress);
+        let (mut supervisor, mut parking) = (Some(supervisor), Parking::default());
         let shared = Arc::clone(&self.running);
-        thread::Builder::new().name(self.name.clone()).spawn(move || {
-            loop {
-                supervisor.run();
+        let job = move |waker: &Waker| {
+            while let Some(own) = &mut supervisor {
+                std::task::ready!(own.run_until_idle(&mut parking, waker));
                 let mut running = lock(&shared);
                 // The stage may have been restarted after this thread saw the stop request.
-                if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || supervisor.has_ended() {
-                    // Dropping the supervisor frees the stage's name for the next thread, even if a custom
-                    // stage panics when it is dropped.
-                    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
+                if running.stopper.as_ref().is_none_or(Stopper::is_stopped) || own.has_ended() {
+                    // Dropping the supervisor frees the stage's name for the next run, even if a custom stage
+                    // panics when it is dropped.
+                    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor.take())));
                     running.progress.set_state(AgentState::Stopped);
-                    running.has_thread = false;
-                    return;
+                    running.is_alive = false;
                 }
             }
-        })?;
-        Ok(Running { stopper: Some(stopper), progress, has_thread: true })
+            Poll::Ready(())
+        };
+        Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
+        Ok(Running { stopper: Some(stopper), progress, is_alive: true })
     }
 }
 
@@ -123,7 +128,7 @@ impl Stages {
             }),
             view: plan.view(name, false),
             crashes: kinds.stages.crashes.of(&definition.name),
-            running: Arc::new(Mutex::new(Running::without_thread(name, None))),
+            running: Arc::new(Mutex::new(Running::stopped(name, None))),
         };
         // The replication stage is run by the cluster, not here.
         let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
@@ -141,7 +146,7 @@ impl Stages {
         }
         let deadline = Instant::now() + limit;
         loop {
-            let busy: Vec<_> = self.stages.iter().filter(|stage| lock(&stage.running).has_thread).collect();
+            let busy: Vec<_> = self.stages.iter().filter(|stage| lock(&stage.running).is_alive).collect();
             if busy.is_empty() || Instant::now() >= deadline {
                 return busy.into_iter().map(|stage| stage.name.clone()).collect();
             }

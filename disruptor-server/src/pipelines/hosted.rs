@@ -29,7 +29,7 @@ pub(crate) struct Hosted {
     pub(crate) settled: Settled,
     pub(crate) instance: Option<Instance>,
     pub(crate) deletion: Deletion,
-    publishers: Mutex<Vec<Publisher>>,
+    publishers: Arc<Mutex<Vec<Publisher>>>,
     /// The hashes of the idempotency keys with a [`Claim`].
     claimed: Mutex<HashSet<u64>>,
     /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
@@ -39,12 +39,16 @@ pub(crate) struct Hosted {
 
 impl Hosted {
     pub(super) fn new(pipeline: Pipeline, instance: Option<Instance>) -> Self {
+        let publishers = Arc::<Mutex<Vec<Publisher>>>::default();
+        // A strong reference would form a cycle, because each publisher refers to the stream.
+        let kept = Arc::downgrade(&publishers);
+        pipeline.stream().on_idle(move || kept.upgrade().iter().for_each(|kept| *lock(kept) = Vec::new()));
         Self {
             settled: Settled::new(pipeline.stream()),
             pipeline,
             instance,
             deletion: Deletion::default(),
-            publishers: Mutex::default(),
+            publishers,
             claimed: Mutex::default(),
             last_time: Mutex::default(),
         }

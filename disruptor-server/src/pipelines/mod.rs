@@ -1,8 +1,10 @@
 //! All pipelines of a server, by name.
 
+mod capacity;
 mod directory_lock;
 mod hosted;
 mod instance;
+mod opening;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,20 +13,27 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use disruptor_api::{Definition, Problem};
-use disruptor_engine::{Options, Stream};
+use disruptor_engine::{Options, Stream, system};
 
+use self::capacity::Capacity;
 use self::directory_lock::DirectoryLock;
-use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory};
+use self::opening::Unopened;
+use crate::pipeline::{Pipeline, STREAM, StageKinds, read_definition, remove_directory, targets};
 use crate::stages::crashes::CrashWatch;
 use crate::util::{lock, log};
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::Instance;
+pub(crate) use opening::Opener;
 
 /// How long to wait for a pipeline's journal to be reopened when its definition changes.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long stages have to finish their current event when another server takes over.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many pipelines stop their stages at the same time when the server stops. Each stage of an idle
+/// pipeline needs a thread to stop.
+const CLOSED_TOGETHER: usize = 64;
 
 fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
@@ -51,7 +60,7 @@ pub(crate) enum Refusal {
     Conflict(Problem),
     /// The same request may succeed later.
     Later(Problem),
-    /// NATS has no room for the pipeline.
+    /// NATS has no room for the pipeline, or a limit of the OS is in the way.
     NoRoom(Problem),
     /// A file can't be changed.
     Failed(Problem),
@@ -71,8 +80,11 @@ impl Refusal {
 }
 
 impl From<Vec<Problem>> for Refusal {
-    fn from(problems: Vec<Problem>) -> Self {
-        Self::Wrong(problems)
+    fn from(mut problems: Vec<Problem>) -> Self {
+        match &problems[..] {
+            [only] if system::advice_for(&only.text).is_some() => Self::NoRoom(problems.remove(0)),
+            _ => Self::Wrong(problems),
+        }
     }
 }
 
@@ -107,6 +119,8 @@ pub(crate) struct Pipelines {
     lock: DirectoryLock,
     kinds: RwLock<StageKinds>,
     open: RwLock<BTreeMap<String, Arc<Hosted>>>,
+    unopened: Unopened,
+    capacity: Capacity,
     /// Why pipelines that exist couldn't be opened.
     failed: Mutex<BTreeMap<String, Vec<Problem>>>,
     /// Held while a pipeline is created or deleted.
@@ -116,7 +130,8 @@ pub(crate) struct Pipelines {
 }
 
 impl Pipelines {
-    /// Opens all pipelines in this directory. If one can't be opened, the others still work.
+    /// Locks this directory, and lists its pipelines. An [`Opener`] then opens them. If a pipeline can't be
+    /// opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         match fs::create_dir_all(directory) {
             // The path is a broken symlink. The next step reports the error.
@@ -133,32 +148,17 @@ impl Pipelines {
         }
         let lock = DirectoryLock::take(directory)?;
         let crashes = kinds.watch_crashes(directory);
-        let (mut open, mut failed) = (BTreeMap::new(), BTreeMap::new());
-        for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            let Ok(name) = entry.file_name().into_string() else { continue };
-            if !Pipeline::exists(&entry.path()) || moved_aside_from(&name).is_some() {
-                continue;
-            }
-            if is_replica(&entry.path()) {
-                failed.insert(name, vec![needs_cluster()]);
-                continue;
-            }
-            match Pipeline::reopen(&entry.path(), &kinds) {
-                Ok(pipeline) => {
-                    let hosted = Hosted::new(pipeline, Instance::of_local(&entry.path()));
-                    open.insert(name, Arc::new(hosted));
-                }
-                Err(problems) => drop(failed.insert(name, problems)),
-            }
-        }
+        let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+        let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
         Ok(Self {
             directory: directory.to_owned(),
             crashes,
             lock,
             kinds: RwLock::new(kinds),
-            open: RwLock::new(open),
-            failed: Mutex::new(failed),
+            open: RwLock::default(),
+            unopened: Unopened::new(names.filter(|name| moved_aside_from(name).is_none())),
+            capacity: Capacity::claim(),
+            failed: Mutex::default(),
             changes: Mutex::default(),
             cluster: OnceLock::new(),
         })
@@ -173,10 +173,23 @@ impl Pipelines {
         *self.kinds.write().unwrap_or_else(PoisonError::into_inner) = kinds;
     }
 
+    /// Returns a pipeline. While the server is starting, this may open the pipeline first.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<Hosted>> {
+        self.get_open(name).or_else(|| {
+            self.open_on_demand(name);
+            self.get_open(name)
+        })
+    }
+
+    fn get_open(&self, name: &str) -> Option<Arc<Hosted>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
+    fn count(&self) -> usize {
+        self.open.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    /// Returns the pipelines that are open. See [`opened`](Self::opened).
     pub(crate) fn list(&self) -> Vec<Arc<Hosted>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
@@ -223,19 +236,51 @@ impl Pipelines {
             return Err(Refusal::Conflict(problem.help("choose another name")));
         }
         if self.failure(&name).is_none() || !Pipeline::exists(&directory) {
-            let is_new = !directory.exists();
-            let created = Pipeline::new(&directory, definition, &kinds);
-            if created.is_err() && is_new {
-                // The new pipeline has no events yet. Ignore a cleanup error, because the original error is
-                // more informative.
-                let _ = remove_directory(&directory);
-            }
-            return Ok(Created::New(self.add(created?)));
+            self.prepare_cycle_check(&definition);
+            return self.create_new(definition).map(Created::New);
         }
         // The pipeline exists with its own definition, but failed to open earlier.
-        let known = self.add(Pipeline::reopen(&directory, &kinds)?);
+        let known = self.open_stored(&name)?;
         let is_same = *known.pipeline.spec() == definition;
         Ok(if is_same { Created::Known(known) } else { Created::Other(known) })
+    }
+
+    /// Creates a local pipeline that doesn't exist yet.
+    fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>, Refusal> {
+        self.capacity.check(self.count()).map_err(Refusal::NoRoom)?;
+        let kinds = self.kinds();
+        // Validation also rejects names that would escape the directory.
+        Pipeline::validate(&definition, &kinds)?;
+        let directory = self.directory.join(&definition.name);
+        let is_new = !directory.exists();
+        let created = Pipeline::new(&directory, definition, &kinds);
+        if created.is_err() && is_new {
+            // The new pipeline has no events yet. Ignore a cleanup error, because the original error is more
+            // informative.
+            let _ = remove_directory(&directory);
+        }
+        Ok(self.add(created?))
+    }
+
+    /// Opens a local pipeline with the definition that is stored in its directory.
+    fn open_stored(&self, name: &str) -> Result<Arc<Hosted>, Vec<Problem>> {
+        let directory = self.directory.join(name);
+        let stored = read_definition(&directory);
+        if directory.join(RECORD).exists() || stored.as_ref().is_ok_and(Definition::is_replicated) {
+            return Err(vec![needs_cluster()]);
+        }
+        self.capacity.check(self.count()).map_err(|problem| vec![problem])?;
+        let stored = stored?;
+        let pipeline = Pipeline::open_with(&directory, stored.clone(), Some(stored), &self.kinds())?;
+        Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
+    }
+
+    /// A definition that publishes to other pipelines may close a cycle. Only open pipelines are checked for
+    /// that, so all pipelines must be open.
+    fn prepare_cycle_check(&self, definition: &Definition) {
+        if !targets(definition).is_empty() {
+            self.open_all();
+        }
     }
 
     /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
@@ -256,6 +301,7 @@ impl Pipelines {
             return Ok(known);
         }
         Pipeline::validate(&definition, &self.kinds())?;
+        self.prepare_cycle_check(&definition);
         self.close_local(known, limit)?;
         self.reopen_local(&definition).map_err(|problems| {
             // If reopening the old definition also fails, the reason is reported to clients.
@@ -301,15 +347,18 @@ impl Pipelines {
     }
 
     fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
-        let instance = Instance::of_local(&self.directory.join(&pipeline.spec().name));
-        self.add_instance(pipeline, instance)
+        let name = pipeline.spec().name.clone();
+        self.insert(&name, pipeline, Instance::of_local(&self.directory.join(&name)))
     }
 
-    fn add_instance(&self, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
+    fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
         let hosted = Arc::new(Hosted::new(pipeline, instance));
-        let name = hosted.pipeline.spec().name.clone();
-        lock(&self.failed).remove(&name);
-        self.open.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&hosted));
+        lock(&self.failed).remove(name);
+        self.open
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(name.to_owned(), Arc::clone(&hosted));
+        hosted.pipeline.stream().idle_policy().inspect(|policy| self.capacity.apply(policy, self.count()));
         hosted
     }
 
@@ -320,12 +369,14 @@ impl Pipelines {
             drop(one_at_a_time);
             return cluster.delete(name);
         }
+        self.open_on_demand(name);
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name);
         match removed {
             Some(hosted) => {
                 hosted.deletion.begin();
                 hosted.drop_publishers();
                 hosted.pipeline.remove().map_err(Refusal::Failed)?;
+                hosted.pipeline.stream().idle_policy().inspect(|it| self.capacity.apply(it, self.count()));
             }
             // Failures are recorded only for names found in the data directory, so this path can't escape the
             // directory.
@@ -368,7 +419,7 @@ impl Pipelines {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
         let pipeline = opened.inspect_err(|problems| self.fail(&definition.name, problems.clone()))?;
-        self.add_instance(pipeline, Some(Instance::Replicated(id)));
+        self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
         Ok(())
     }
 
@@ -405,13 +456,19 @@ impl Pipelines {
     pub(crate) fn close(&self, limit: Duration) -> Vec<String> {
         let deadline = Instant::now() + limit;
         let _one_at_a_time = lock(&self.changes);
+        self.unopened.cancel();
         let open = std::mem::take(&mut *self.open.write().unwrap_or_else(PoisonError::into_inner));
         let mut busy = Vec::new();
-        for (name, hosted) in open {
-            let left = deadline.saturating_duration_since(Instant::now());
-            hosted.pipeline.stop_inputs();
-            busy.extend(hosted.pipeline.stop(left).into_iter().map(|stage| format!("{name}/{stage}")));
-            hosted.pipeline.stream().clone().close();
+        for group in Vec::from_iter(open).chunks(CLOSED_TOGETHER) {
+            for (_, hosted) in group {
+                hosted.pipeline.stop_inputs();
+                hosted.pipeline.stop(Duration::ZERO);
+            }
+            for (name, hosted) in group {
+                let left = deadline.saturating_duration_since(Instant::now());
+                busy.extend(hosted.pipeline.stop(left).into_iter().map(|stage| format!("{name}/{stage}")));
+                hosted.pipeline.stream().clone().close();
+            }
         }
         self.crashes.close();
         self.lock.release();

@@ -482,8 +482,17 @@ fn an_event_that_retention_has_removed_is_gone_and_the_answer_has_the_first_that
         Some(get(address, &format!("{events}?from=0&limit=1"))).filter(|answer| answer.status != 200)
     });
     let gone = gone.expect("200 MB are more than it keeps").expect(410).json();
-    let first = gone["first"].as_u64().expect("a sequence");
-    let next = get(address, &format!("{events}?from={first}&limit=1")).expect(200).lines();
+    let mut first = gone["first"].as_u64().expect("a sequence");
+    // Retention runs in the background, and may remove more segments after the first response.
+    let next = loop {
+        match get(address, &format!("{events}?from={first}&limit=1")) {
+            gone if gone.status == 410 => {
+                let later = gone.json()["first"].as_u64().expect("a sequence");
+                assert!(std::mem::replace(&mut first, later) < later);
+            }
+            answer => break answer.expect(200).lines(),
+        }
+    };
     assert_eq!(next[0]["sequence"], first);
     get(address, &format!("{events}?limit=1")).expect(200);
 }

@@ -12,6 +12,7 @@ mod followers;
 mod greedy;
 mod http;
 mod idempotency;
+mod idle;
 mod letters;
 mod memory;
 mod observe;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, ServicePhase, build};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::Tracker;
+use disruptor_engine::system::LimitUse;
 
 use super::disk::Space;
 use super::outages::{CLUSTER, Outages};
@@ -28,6 +29,7 @@ pub(super) struct Observed {
     pub(super) outages: Outages,
     pub(super) letters: BTreeMap<String, OpenLetters>,
     pub(super) space: Option<Space>,
+    pub(super) limits: Vec<LimitUse>,
     /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
     pub(super) standbys: BTreeSet<String>,
     /// Problems that don't prevent publishing. Each problem comes with its pipeline, or with `None` if it
@@ -124,6 +126,7 @@ impl Alerts {
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
         let mut found = Vec::new();
         found.extend(observed.space.and_then(rules::disk));
+        found.extend(observed.limits.iter().filter_map(rules::system_limit));
         found.extend(rules::servers(&observed.down));
         if !observed.outages.0.contains_key(CLUSTER) {
             found.extend(observed.cluster.as_deref().map(rules::cluster));

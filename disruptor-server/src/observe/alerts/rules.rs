@@ -7,6 +7,7 @@ use disruptor_api::AlertLevel::{Critical, Warning};
 use disruptor_api::{
     Alert, AlertKind, AlertLevel, InputState, InputStatus, PipelineState, PipelineStatus, ServicePhase, build,
 };
+use disruptor_engine::system::LimitUse;
 
 use super::Identity;
 use crate::letters::OpenLetters;
@@ -56,6 +57,15 @@ pub(super) fn disk(space: Space) -> Option<Finding> {
     let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
                 takes no events.";
     (space.free < enough).then(|| Finding::new(level, AlertKind::Disk, text, help))
+}
+
+/// A limit of the OS counts as nearly reached at 90 %.
+pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Option<Finding> {
+    let level = if used >= max { Critical } else { Warning };
+    let text = format!("The server uses {used} of the {max} {} that the OS allows", limit.name());
+    let help = format!("At the limit, connections and pipelines fail: {}.", limit.advice());
+    let finding = Finding::new(level, AlertKind::SystemLimit, text, help);
+    (used >= max - max / 10).then(|| Finding { key: Some(limit.name().to_owned()), ..finding })
 }
 
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {

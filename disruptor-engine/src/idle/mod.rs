@@ -1,0 +1,198 @@
+//! Decides when streams go idle, and how many streams may be active at the same time.
+
+mod alarms;
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+pub use alarms::Alarm;
+use alarms::Alarms;
+
+use crate::PublishError;
+use crate::lock::lock;
+use crate::memory::{Account, Use};
+
+/// If more streams than this are active, a stream that rarely gets events goes idle after
+/// [`CROWDED_TIMEOUT`]. Otherwise one event for each of 10,000 streams would keep thousands of rings in
+/// memory.
+const CROWD: usize = 32;
+
+pub(crate) const CROWDED_TIMEOUT: Duration = Duration::from_millis(25);
+
+/// The maximum number of streams that have just been woken. Further streams wait, so that a burst of events
+/// to thousands of idle streams needs a bounded number of threads and rings.
+const MAX_WAKING: usize = 128;
+
+/// Replaces [`MAX_WAKING`] while the rings use their whole share of the memory budget.
+const MAX_WAKING_WITHOUT_MEMORY: usize = 4;
+
+/// If the maximum number of streams stays active for this long, publishers to idle streams get an error
+/// instead of waiting.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Lets a group of streams go idle: see [`Options::idle`](crate::Options::idle). A clone is another handle to
+/// the same policy.
+///
+/// The policy has one thread, which wakes the idle streams when their timers or their retention are due.
+#[derive(Clone, Debug)]
+pub struct IdlePolicy(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    timeout: Duration,
+    alarms: Alarms,
+    admission: Mutex<Admission>,
+}
+
+#[derive(Debug)]
+struct Admission {
+    active: usize,
+    /// The number of active streams that haven't [settled](Permit::settle) yet.
+    waking: usize,
+    max_active: usize,
+    /// The reason for `max_active`, for error messages.
+    reason: String,
+    /// Since when streams have been waiting for an active stream to go idle.
+    full_since: Option<Instant>,
+}
+
+/// Counts a stream as active until this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    policy: IdlePolicy,
+    memory: Account,
+    /// Whether the stream was woken soon after it had gone idle.
+    is_regular: bool,
+    is_waking: bool,
+}
+
+impl IdlePolicy {
+    /// Creates a policy under which a stream goes idle after `timeout` without an event. While many streams
+    /// are active, the streams that rarely get events go idle sooner.
+    ///
+    /// # Errors
+    /// Returns the OS error if the policy's thread can't be started.
+    pub fn new(timeout: Duration) -> io::Result<Self> {
+        let admission = Admission {
+            active: 0,
+            waking: 0,
+            max_active: usize::MAX,
+            reason: String::new(),
+            full_since: None,
+        };
+        Ok(Self(Arc::new(Shared { timeout, alarms: Alarms::start()?, admission: Mutex::new(admission) })))
+    }
+
+    /// Limits the number of active streams. At the limit, a publisher to an idle stream waits until another
+    /// stream goes idle. If no stream does so for two seconds, the publisher gets
+    /// [`PublishError::Unavailable`] with this `reason`.
+    pub fn limit_active(&self, streams: usize, reason: impl Into<String>) {
+        let mut admission = lock(&self.0.admission);
+        (admission.max_active, admission.reason) = (streams, reason.into());
+    }
+
+    /// Returns the number of streams that aren't idle.
+    #[must_use]
+    pub fn active(&self) -> usize {
+        lock(&self.0.admission).active
+    }
+
+    /// Wakes `waker` on the policy's thread at this time. The waker must not block.
+    pub fn wake_at(&self, deadline: Instant, waker: Waker) -> Alarm {
+        self.0.alarms.set(deadline, waker)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.0.timeout
+    }
+
+    /// Admits a stream that went idle at this time, or that has never been active.
+    pub(crate) fn admit(
+        &self,
+        idle_since: Option<Instant>,
+        memory: &Account,
+    ) -> Result<Permit, PublishError> {
+        let max_waking = if is_exhausted(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
+        let mut admission = lock(&self.0.admission);
+        if admission.active >= admission.max_active {
+            if admission.full_since.get_or_insert_with(Instant::now).elapsed() < ADMISSION_TIMEOUT {
+                return Err(PublishError::Full);
+            }
+            return Err(PublishError::Unavailable { reason: admission.reason.clone() });
+        }
+        if admission.waking >= max_waking {
+            return Err(PublishError::Full);
+        }
+        admission.active += 1;
+        admission.waking += 1;
+        let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
+        Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
+    }
+}
+
+impl Permit {
+    /// Records that the stream is staying active, so that another stream may wake.
+    pub(crate) fn settle(&mut self) {
+        if std::mem::take(&mut self.is_waking) {
+            lock(&self.policy.0.admission).waking -= 1;
+        }
+    }
+
+    /// Returns how long the stream stays active without an event, given the current number of active streams.
+    pub(crate) fn timeout(&self) -> Duration {
+        let Shared { timeout, admission, .. } = &*self.policy.0;
+        let crowd = if self.is_regular { usize::MAX } else { CROWD };
+        let is_crowded = is_exhausted(&self.memory) || {
+            let admission = lock(admission);
+            admission.active > crowd.min(admission.max_active / 2)
+        };
+        if is_crowded { CROWDED_TIMEOUT.min(*timeout) } else { *timeout }
+    }
+}
+
+/// Whether the rings of active streams use their whole share of the memory budget.
+fn is_exhausted(memory: &Account) -> bool {
+    memory.used(Use::Pipelines) >= memory.share(Use::Pipelines)
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.settle();
+        let mut admission = lock(&self.policy.0.admission);
+        admission.active -= 1;
+        admission.full_since = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_a_crowd_only_streams_with_regular_events_keep_the_full_timeout() {
+        let timeout = Duration::from_secs(3600);
+        let policy = IdlePolicy::new(timeout).expect("started");
+        let admit = |idle_since| policy.admit(idle_since, &Account::default()).expect("there is no limit");
+        let (rare, regular) = (admit(None), admit(Some(Instant::now())));
+        assert_eq!((rare.timeout(), regular.timeout()), (timeout, timeout));
+        let crowd: Vec<_> = (0..CROWD).map(|_| admit(None)).collect();
+        assert_eq!((rare.timeout(), regular.timeout()), (CROWDED_TIMEOUT, timeout));
+        policy.limit_active(CROWD + 2, "no more files");
+        assert_eq!(regular.timeout(), CROWDED_TIMEOUT, "near the limit, every stream makes room");
+        assert!(matches!(policy.admit(None, &Account::default()), Err(PublishError::Full)));
+        drop(crowd);
+        assert_eq!((policy.active(), rare.timeout()), (2, timeout));
+    }
+
+    #[test]
+    fn only_so_many_streams_wake_at_once() {
+        let policy = IdlePolicy::new(Duration::ZERO).expect("started");
+        let mut waking: Vec<_> =
+            std::iter::from_fn(|| policy.admit(None, &Account::default()).ok()).collect();
+        assert_eq!(waking.len(), MAX_WAKING);
+        waking[0].settle();
+        assert!(policy.admit(None, &Account::default()).is_ok());
+    }
+}

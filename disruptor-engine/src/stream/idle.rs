@@ -1,0 +1,331 @@
+//! Lets a stream go idle, and wakes it.
+//!
+//! ```text
+//! Open -> Suspending -> Idle -> Waking -> Open
+//! ```
+//!
+//! Each transition takes the lock of the stream's state, and the stream's own thread does the I/O in between.
+//! Going idle loses no event: draining the ring rejects later claims and writes all earlier ones. A rejected
+//! publisher joins the stream again, which wakes the stream.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::task::{Wake, Waker};
+use std::time::{Duration, Instant, SystemTime};
+
+use disruptor_journal::Suspended;
+use disruptor_runtime::dynamic::Handlers;
+use disruptor_runtime::{Monitor, Running, Sequence};
+
+use super::writer::{Parked, Stopped};
+use super::{State, Stream, StreamCore};
+use crate::idle::{CROWDED_TIMEOUT, Permit};
+use crate::lock::lock;
+use crate::{Alarm, IdlePolicy, PublishError, system};
+
+/// How long a stream that a publisher has woken waits for that publisher's event, at least.
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A stream that is still active this long after it woke doesn't count as waking.
+const SETTLING_TIME: Duration = Duration::from_millis(100);
+
+/// The bounds of the interval at which an active stream checks whether it can go idle.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_micros(100);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a blocked publisher checks whether the stream may wake.
+const PUBLISHER_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The delay before an alarm tries again to wake a stream.
+const ALARM_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The system clock may be adjusted, so an alarm checks it at least this often.
+const MAX_ALARM_DELAY: Duration = Duration::from_secs(3600);
+
+/// The state of an idle stream.
+pub(crate) struct Idle {
+    journal: Suspended,
+    /// The epoch of the last ring. Going idle loses no event, so the next ring has the same epoch.
+    epoch: usize,
+    since: Instant,
+    /// False if the stream has been idle since it was opened.
+    was_active: bool,
+    alarm: Option<Alarm>,
+}
+
+/// The parts of a stream that concern idleness, whatever its state.
+#[derive(Default)]
+pub(super) struct Idleness {
+    /// Whether the state is [`State::Idle`]. Consumers read this copy without a lock.
+    is_idle: AtomicBool,
+    /// Each clone of this value keeps the stream active.
+    holds: Arc<()>,
+    hook: Mutex<Option<Box<dyn Fn() + Send>>>,
+}
+
+impl fmt::Debug for Idleness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Idleness").field("is_idle", &self.is_idle).finish_non_exhaustive()
+    }
+}
+
+/// Tracks how long an active stream has been without an event.
+pub(super) struct Activity {
+    permit: Permit,
+    /// Whether a publisher has woken the stream, and its event hasn't arrived yet.
+    awaits_event: bool,
+    /// The next sequence when the stream woke.
+    first: Sequence,
+    /// The next sequence at the last check, and when it was first seen.
+    last: (Sequence, Instant),
+    /// When the stream settles. `None` afterwards.
+    settles_at: Option<Instant>,
+}
+
+impl Activity {
+    pub(super) fn settle(&mut self) {
+        self.settles_at = None;
+        self.permit.settle();
+    }
+
+    fn timeout(&self) -> Duration {
+        let timeout = self.permit.timeout();
+        match (self.last.0 == self.first, self.awaits_event) {
+            (true, true) => timeout.max(FIRST_EVENT_TIMEOUT),
+            (true, false) => timeout.min(CROWDED_TIMEOUT),
+            (false, _) => timeout,
+        }
+    }
+
+    pub(super) fn next_check(&self) -> Instant {
+        let timeout = self.timeout().min(self.permit.timeout());
+        let check = Instant::now() + (timeout / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        self.settles_at.map_or(check, |settles_at| settles_at.min(check))
+    }
+
+    /// Records the stream's next sequence. Returns whether the stream has been without an event for its
+    /// timeout.
+    fn is_quiet(&mut self, next: Sequence) -> bool {
+        let now = Instant::now();
+        if self.settles_at.is_some_and(|settles_at| settles_at <= now) {
+            self.settle();
+        }
+        if next != self.last.0 {
+            self.last = (next, now);
+        }
+        now - self.last.1 >= self.timeout()
+    }
+}
+
+/// What a stream needs to go idle, once its ring is draining.
+pub(super) struct Suspension<'a> {
+    /// Keeps the timer thread from publishing, and from writing its file.
+    _timers: MutexGuard<'a, ()>,
+    journal: Arc<Mutex<Parked>>,
+    monitor: Monitor,
+    base: Sequence,
+    epoch: usize,
+}
+
+/// Wakes a stream when its timers or its retention are due.
+struct WakeWhenDue(Weak<StreamCore>);
+
+impl Wake for WakeWhenDue {
+    fn wake(self: Arc<Self>) {
+        let Some(core) = self.0.upgrade() else { return };
+        let mut state = core.state();
+        let State::Idle(idle) = &*state else { return };
+        let is_due = core.time_to_work(idle) == Some(Duration::ZERO);
+        if !is_due || core.wake(&mut state, false).is_err() {
+            core.set_alarm(&mut state, if is_due { ALARM_RETRY_DELAY } else { Duration::ZERO });
+        }
+    }
+}
+
+impl StreamCore {
+    pub(crate) fn is_idle(&self) -> bool {
+        // Relaxed: the flag guards no other data, and `Signal::wake` orders it before a waiter's next check.
+        self.idleness.is_idle.load(Ordering::Relaxed)
+    }
+
+    fn set_idle(&self, is_idle: bool) {
+        // Relaxed: as in `is_idle`.
+        self.idleness.is_idle.store(is_idle, Ordering::Relaxed);
+    }
+
+    fn policy(&self) -> &IdlePolicy {
+        self.options.idle_policy().expect("only a stream with a policy goes idle")
+    }
+
+    /// Keeps the current ring open until the result is dropped.
+    pub(super) fn hold_active(&self) -> Arc<()> {
+        // Under this lock, the stream either sees the hold or has already drained its ring.
+        let _state = self.state();
+        Arc::clone(&self.idleness.holds)
+    }
+
+    /// Drains the ring if the stream can go idle now.
+    pub(super) fn begin_suspension(&self, activity: &mut Activity) -> Option<Suspension<'_>> {
+        let next = self.next_sequence();
+        if !activity.is_quiet(next) || self.synced() != next || self.consumers.must_wait(next) {
+            return None;
+        }
+        if self.timers.next_due().is_some_and(|due| time_until(due) <= activity.timeout()) {
+            return None;
+        }
+        let timers = self.timers.try_pause()?;
+        let journal =
+            if let State::Open(ring) = &*self.state() { ring.journal.upgrade()? } else { return None };
+        if lock(&journal).journal.as_ref()?.is_preparing() {
+            return None;
+        }
+        let mut state = self.state();
+        let is_held = Arc::strong_count(&self.idleness.holds) > 1;
+        match std::mem::replace(&mut *state, State::Waking) {
+            State::Open(ring) if !is_held && ring.next_sequence() == next => {
+                let (monitor, base, epoch) = (ring.monitor.clone(), ring.base, ring.epoch);
+                monitor.drain();
+                *state = State::Suspending(ring);
+                Some(Suspension { _timers: timers, journal, monitor, base, epoch })
+            }
+            unchanged => {
+                *state = unchanged;
+                None
+            }
+        }
+    }
+
+    /// Waits for the draining ring, suspends the journal, and frees what the stream doesn't need while idle.
+    pub(super) fn suspend(
+        &self,
+        suspension: Suspension<'_>,
+        running: Running<Handlers>,
+    ) -> Result<Stopped, String> {
+        running.join().map_err(|failure| failure.to_string())?;
+        let claimed = suspension.base + suspension.monitor.published();
+        let journal = lock(&suspension.journal).journal.take().filter(|it| it.next_sequence() == claimed);
+        // This can't happen after a drain. If it did, reopening the journal would report the events as lost.
+        let journal = journal.ok_or("the ring stopped before all its events were written")?;
+        let journal = journal.suspend().map_err(|error| error.to_string())?;
+        *lock(&self.tail) = journal.tail();
+        self.timers.save_if_useful();
+        self.update_retention();
+        self.window.clear();
+        self.consumers.all().iter().for_each(|consumer| consumer.close_files());
+        lock(&self.idleness.hook).iter().for_each(|hook| hook());
+        let state = self.state();
+        if matches!(*state, State::Closed) {
+            return Ok(Stopped::Closed);
+        }
+        self.timers.retire_thread();
+        // This detaches the threads. A thread that has exited keeps its stack until it is joined or detached.
+        lock(&self.threads).clear();
+        let idle =
+            Idle { journal, epoch: suspension.epoch, since: Instant::now(), was_active: true, alarm: None };
+        self.enter_idle(state, idle);
+        Ok(Stopped::Idle)
+    }
+
+    pub(super) fn start_idle(&self, journal: Suspended) {
+        let idle = Idle { journal, epoch: 0, since: Instant::now(), was_active: false, alarm: None };
+        self.enter_idle(self.state(), idle);
+    }
+
+    fn enter_idle(&self, mut state: MutexGuard<'_, State>, idle: Idle) {
+        let before = std::mem::replace(&mut *state, State::Idle(Box::new(idle)));
+        self.set_idle(true);
+        self.set_alarm(&mut state, Duration::ZERO);
+        // Freeing the ring takes a while, so release the lock first.
+        drop((state, before));
+        self.signal.wake();
+    }
+
+    /// Ends a stream that was idle when it was closed, and therefore has no thread to end it.
+    pub(super) fn close_idle(&self, idle: Idle) {
+        drop(idle);
+        self.set_idle(false);
+        self.end();
+    }
+
+    /// Starts the threads of an idle stream. They reopen the journal, and then open a new ring.
+    pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
+        let State::Idle(idle) = state else { return Ok(()) };
+        let permit = self.policy().admit(idle.was_active.then_some(idle.since), &self.options.memory)?;
+        // The thread gets the journal only after it has started, so that a failure leaves the stream idle.
+        let (sender, receiver) = std::sync::mpsc::sync_channel::<Box<Idle>>(1);
+        let this = self.this.upgrade().expect("the caller has a reference");
+        let spawned = this.spawn_threads(move |core| {
+            let Idle { journal, epoch, .. } = *receiver.recv().expect("it is sent right after the start");
+            let first = journal.next_sequence();
+            let started = journal.reopen().map_err(Into::into).and_then(|journal| core.run(journal, epoch));
+            core.signal.wake();
+            let now = Instant::now();
+            let (last, settles_at) = ((first, now), Some(now + SETTLING_TIME));
+            let activity = Activity { permit, awaits_event: is_for_publisher, first, last, settles_at };
+            core.supervise(started.map_err(|error| error.to_string()), epoch, Some(activity));
+        });
+        spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
+        self.set_idle(false);
+        if let State::Idle(mut idle) = std::mem::replace(state, State::Waking) {
+            idle.alarm = None;
+            sender.send(idle).expect("the thread waits for it");
+        }
+        Ok(())
+    }
+
+    /// Waits briefly for the stream to wake.
+    pub(super) fn wait_for_ring(&self) {
+        let is_over = || !matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
+        self.signal.wait(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || is_over().then_some(()));
+    }
+
+    /// Returns the time until the next timer or retention is due.
+    fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
+        // Retention may fail to remove a segment that is due, so it runs at most once per period.
+        let earliest = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
+        let retention = idle.journal.retention_due().map(|due| time_until(due).max(earliest));
+        self.timers.next_due().map(time_until).into_iter().chain(retention).min()
+    }
+
+    /// Sets the alarm of an idle stream for its next work, but no sooner than `min_delay`.
+    fn set_alarm(&self, state: &mut State, min_delay: Duration) {
+        let State::Idle(idle) = state else { return };
+        idle.alarm = self.time_to_work(idle).map(|left| {
+            let waker = Waker::from(Arc::new(WakeWhenDue(self.this.clone())));
+            self.policy().wake_at(Instant::now() + left.clamp(min_delay, MAX_ALARM_DELAY), waker)
+        });
+    }
+
+    /// Moves the alarm of an idle stream after a consumer has released events to retention.
+    pub(super) fn update_alarm(&self) {
+        if self.retention_period().is_some() && self.options.idle_policy().is_some() {
+            self.set_alarm(&mut self.state(), Duration::ZERO);
+        }
+    }
+}
+
+fn time_until(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::now()).unwrap_or_default()
+}
+
+impl Stream {
+    /// Returns since when the stream has been [idle](crate::Options::idle), or `None` if it isn't idle.
+    #[must_use]
+    pub fn idle_since(&self) -> Option<Instant> {
+        if let State::Idle(idle) = &*self.core.state() { Some(idle.since) } else { None }
+    }
+
+    /// Returns the policy under which the stream goes [idle](crate::Options::idle), if it ever does.
+    #[must_use]
+    pub fn idle_policy(&self) -> Option<&IdlePolicy> {
+        self.core.options.idle_policy()
+    }
+
+    /// Calls `hook` on the stream's thread whenever the stream goes [idle](crate::Options::idle). It replaces
+    /// any earlier hook. Use it to drop or [detach](crate::Publisher::detach) publishers, which would keep
+    /// the old ring in memory. The hook must not publish.
+    pub fn on_idle(&self, hook: impl Fn() + Send + 'static) {
+        *lock(&self.core.idleness.hook) = Some(Box::new(hook));
+    }
+}

@@ -1,0 +1,90 @@
+//! Lets a supervisor give up its thread while its stream is idle.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use disruptor_runtime::Sequence;
+use event_listener::EventListener;
+
+use super::{Step, Supervisor, Task};
+use crate::{Alarm, IdlePolicy};
+
+/// A supervisor that was woken keeps its thread for at least this long. Otherwise each batch of another
+/// consumer would start a thread.
+const MIN_THREAD_TIME: Duration = Duration::from_millis(10);
+
+/// How long a supervisor with a backlog waits on its thread for an upstream consumer or a retry.
+const MAX_BACKLOG_WAIT: Duration = Duration::from_millis(500);
+
+/// What a supervisor remembers between two calls of [`run_until_idle`](Supervisor::run_until_idle).
+#[derive(Debug, Default)]
+pub struct Parking {
+    /// The wait that the supervisor was in when it parked.
+    step: Option<Step>,
+    wake_ups: Option<(EventListener, Option<Alarm>)>,
+    /// The last position that was seen while the stream was idle, and when it was first seen.
+    moved: Option<(Sequence, Instant)>,
+}
+
+impl<T: Task> Supervisor<T> {
+    /// Like [`run`](Self::run), but returns [`Poll::Pending`] instead of waiting while the stream is
+    /// [idle](crate::Options::idle). Call it again, on any thread, after `waker` has been woken.
+    ///
+    /// The waker may be called by the thread that writes the journal. It must not block, and must not use the
+    /// stream.
+    pub fn run_until_idle(&mut self, parking: &mut Parking, waker: &Waker) -> Poll<()> {
+        let Some(policy) = self.consumer.core.options.idle_policy().cloned() else {
+            self.run();
+            return Poll::Ready(());
+        };
+        let earliest = Instant::now() + parking.wake_ups.take().map_or(Duration::ZERO, |_| MIN_THREAD_TIME);
+        loop {
+            let step = parking.step.take().unwrap_or_else(|| self.step());
+            let (deadline, is_backoff) = match step {
+                Step::Busy => continue,
+                Step::Done => return Poll::Ready(()),
+                Step::Idle(deadline) => (deadline, false),
+                Step::Backoff(until) => (Some(until), true),
+            };
+            if !is_backoff {
+                self.go_live();
+            }
+            let is_over = || if is_backoff { self.stopper.is_stopped() } else { self.has_work() };
+            let is_due = || deadline.is_some_and(|deadline| deadline <= Instant::now());
+            let core = &self.consumer.core;
+            let is_idle = core
+                .signal
+                .wait(deadline, || if is_over() { Some(false) } else { core.is_idle().then_some(true) });
+            if is_idle != Some(true) {
+                continue;
+            }
+            let parks_at = self.parks_at(parking, &policy).max(earliest);
+            core.signal
+                .wait(Some(deadline.map_or(parks_at, |it| it.min(parks_at))), || is_over().then_some(()));
+            let mut listener = core.signal.listen();
+            // This check sees every change that came before the listener was registered.
+            if is_over() || is_due() {
+                continue;
+            }
+            parking.step = Some(step);
+            if core.is_idle() && Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_pending() {
+                parking.wake_ups = Some((listener, deadline.map(|it| policy.wake_at(it, waker.clone()))));
+                self.consumer.release();
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Returns when the supervisor may park. With a backlog, it keeps its thread until it has made no progress
+    /// for a while, because the next event or retry may be imminent.
+    fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
+        let (now, position) = (Instant::now(), self.handled.position);
+        if position >= self.consumer.core.signal.committed() {
+            return now;
+        }
+        let since = parking.moved.filter(|(seen, _)| *seen == position).map_or(now, |(_, since)| since);
+        parking.moved = Some((position, since));
+        since + policy.timeout().min(MAX_BACKLOG_WAIT)
+    }
+}

@@ -1,0 +1,155 @@
+//! The limits that the OS sets on a process, and advice for the errors that they cause.
+
+use std::fmt::Display;
+use std::fs;
+use std::io;
+
+/// The error numbers for too many open files, in the process and on the machine. All Unix systems share them.
+const EMFILE: i32 = 24;
+const ENFILE: i32 = 23;
+
+/// The error number with which Linux refuses a thread.
+const EAGAIN: i32 = 11;
+
+/// The error number with which the OS refuses a mapping.
+const ENOMEM: i32 = 12;
+
+/// A resource that the OS limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Limit {
+    /// The open files of the process, including sockets.
+    Files,
+    /// The threads of the user, the container or the machine.
+    Threads,
+    /// The memory mappings of the process.
+    Mappings,
+}
+
+impl Limit {
+    /// Returns the limit's value, or `None` if there is no limit or the OS doesn't report it.
+    #[must_use]
+    pub fn value(self) -> Option<usize> {
+        match self {
+            Self::Files => soft_limit("Max open files"),
+            Self::Mappings => read_number("/proc/sys/vm/max_map_count"),
+            Self::Threads => {
+                let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+                let group = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
+                let groups = std::path::Path::new(group).ancestors();
+                let tasks =
+                    groups.map(|group| read_number(&format!("/sys/fs/cgroup{}/pids.max", group.display())));
+                let others = [soft_limit("Max processes"), read_number("/proc/sys/kernel/threads-max")];
+                tasks.chain(others).flatten().min()
+            }
+        }
+    }
+
+    /// Returns the name of the resource.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Files => "open files",
+            Self::Threads => "threads",
+            Self::Mappings => "memory mappings",
+        }
+    }
+
+    /// Returns how to raise the limit.
+    #[must_use]
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Files => "raise `ulimit -Hn`, systemd's `LimitNOFILE` or Docker's `--ulimit nofile`",
+            Self::Threads => "raise `ulimit -u`, systemd's `TasksMax` or Docker's `--pids-limit`",
+            Self::Mappings => "raise the sysctl `vm.max_map_count`",
+        }
+    }
+}
+
+/// How much of a limited resource the process uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LimitUse {
+    /// The resource.
+    pub limit: Limit,
+    /// The amount in use.
+    pub used: usize,
+    /// The value of the limit.
+    pub max: usize,
+}
+
+impl LimitUse {
+    /// Measures every limit that the OS reports. The result is empty if the process can't open a file.
+    #[must_use]
+    pub fn measure() -> Vec<Self> {
+        let entries = |path| fs::read_dir(path).ok().map(Iterator::count);
+        let measure = |limit: Limit| {
+            let used = match limit {
+                Limit::Files => entries("/proc/self/fd")?,
+                Limit::Threads => entries("/proc/self/task")?,
+                Limit::Mappings => {
+                    fs::read("/proc/self/maps").ok()?.iter().filter(|it| **it == b'\n').count()
+                }
+            };
+            Some(Self { limit, used, max: limit.value()? })
+        };
+        [Limit::Files, Limit::Threads, Limit::Mappings].into_iter().filter_map(measure).collect()
+    }
+}
+
+/// Returns advice if this error message comes from a limit of the OS.
+///
+/// The function examines the message because most errors reach it as strings, through several layers.
+#[must_use]
+pub fn advice_for(message: &str) -> Option<String> {
+    let has = |number| message.contains(&io::Error::from_raw_os_error(number).to_string());
+    let (threads, mappings) = (Limit::Threads.advice(), Limit::Mappings.advice());
+    if has(EMFILE) {
+        Some(format!("the process has reached its limit of open files: {}", Limit::Files.advice()))
+    } else if has(ENFILE) {
+        Some("the machine has reached its limit of open files: raise the sysctl `fs.file-max`".to_owned())
+    } else if has(EAGAIN) && message.contains("thread") {
+        Some(format!("the OS allows no more threads: {threads}; if these limits are high, {mappings}"))
+    } else if has(ENOMEM) {
+        Some(format!("the process is out of memory or of memory mappings: add memory, or {mappings}"))
+    } else {
+        None
+    }
+}
+
+/// Returns an error's message, followed by advice if the error comes from a limit of the OS.
+#[must_use]
+pub fn explain(error: &dyn Display) -> String {
+    let message = error.to_string();
+    match advice_for(&message) {
+        Some(advice) if !message.contains(&advice) => format!("{message}; {advice}"),
+        _ => message,
+    }
+}
+
+fn soft_limit(name: &str) -> Option<usize> {
+    let limits = fs::read_to_string("/proc/self/limits").ok()?;
+    limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+fn read_number(path: &str) -> Option<usize> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+
+    #[test]
+    fn errors_of_limits_get_their_advice_once_and_other_errors_get_none() {
+        let file = |number| Error::io("open", "a".as_ref())(io::Error::from_raw_os_error(number));
+        let explained = explain(&file(EMFILE));
+        assert!(explained.contains("LimitNOFILE"), "{explained}");
+        assert_eq!(explain(&explained), explained);
+        assert!(explain(&Error::Thread(io::Error::from_raw_os_error(EAGAIN))).contains("TasksMax"));
+        assert!(explain(&file(ENOMEM)).contains("vm.max_map_count"));
+        // A socket that times out reports the same error number as a refused thread.
+        assert_eq!(advice_for(&file(EAGAIN).to_string()), None);
+    }
+}

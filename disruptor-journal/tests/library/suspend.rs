@@ -1,0 +1,89 @@
+//! Suspending a journal, and reopening it.
+
+use std::fs;
+use std::path::Path;
+
+use disruptor_journal::{Error, Journal, Options, Tail};
+
+fn read(tail: &Tail) -> Vec<Vec<u8>> {
+    let (mut follow, mut events) = (tail.follow(0).expect("nothing was removed"), Vec::new());
+    while let Some(event) = follow.next_event().expect("readable") {
+        events.push(event.bytes.to_vec());
+    }
+    events
+}
+
+fn sizes(directory: &Path) -> u64 {
+    fs::read_dir(directory)
+        .expect("listed")
+        .map(|it| it.expect("an entry").metadata().expect("there").len())
+        .sum()
+}
+
+#[test]
+fn a_journal_continues_after_each_suspension_across_segments() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    for (name, starts_small) in [("small", true), ("usual", false)] {
+        let (directory, options) = (scratch.path().join(name), Options::new().start_small(starts_small));
+        let mut suspended = options.clone().open_suspended(&directory).expect("created");
+        let (tail, mut written) = (suspended.tail(), Vec::new());
+        for round in 0..24_usize {
+            let mut journal = suspended.reopen().expect("reopened");
+            for length in (0..round % 3).map(|index| (round * round * 997 + index) % 150_000) {
+                written.push(vec![round as u8; length]);
+                journal.append(&written[written.len() - 1][..], true).expect("written");
+            }
+            suspended = journal.suspend().expect("suspended");
+            assert_eq!(suspended.next_sequence(), written.len() as i64);
+        }
+        assert!(read(&tail) == written, "a tail from before all suspensions reads every event");
+        assert!(matches!(Journal::open(&directory), Err(Error::Locked { .. })));
+        drop(suspended);
+        let mut journal =
+            options.clone().open_suspended(&directory).expect("opened").reopen().expect("reopened");
+        written.push(b"last".to_vec());
+        journal.append(&b"last"[..], true).expect("written");
+        drop(journal);
+        // The default options check every frame.
+        let checked = Journal::open(&directory).expect("it is intact");
+        assert!(checked.torn().is_none() && read(&checked.tail()) == written);
+    }
+}
+
+#[test]
+fn a_journal_that_starts_small_has_one_small_segment() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut journal = Options::new().start_small(true).open(scratch.path()).expect("created");
+    journal.append(&b"sell"[..], true).expect("written");
+    assert!(!journal.is_preparing());
+    assert!(sizes(scratch.path()) < 65 << 10);
+}
+
+#[test]
+fn a_suspended_journal_neither_reads_nor_writes_another_journal_at_its_path() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let directory = scratch.path().join("day");
+    let suspended = Options::new().open_suspended(&directory).expect("created");
+    fs::remove_dir_all(&directory).expect("removed");
+    let mut other = Journal::open(&directory).expect("created");
+    other.append(&b"other"[..], true).expect("written");
+    for error in
+        [suspended.tail().follow(0).expect_err("replaced"), suspended.reopen().expect_err("replaced")]
+    {
+        assert!(error.to_string().contains("removed or replaced"), "{error}");
+    }
+    assert_eq!(read(&other.tail()), [b"other"]);
+}
+
+#[test]
+fn a_segment_that_was_overwritten_by_a_backup_is_not_continued() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let suspended = Options::new().open_suspended(scratch.path()).expect("created");
+    let segment = scratch.path().join("00000000000000000001.segment");
+    let backup = fs::read(&segment).expect("readable");
+    let mut journal = suspended.reopen().expect("reopened");
+    journal.append(&b"sell"[..], true).expect("written");
+    let suspended = journal.suspend().expect("suspended");
+    fs::write(&segment, backup).expect("restored");
+    assert!(suspended.reopen().expect_err("replaced").to_string().contains("removed or replaced"));
+}

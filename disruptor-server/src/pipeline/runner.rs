@@ -1,0 +1,90 @@
+//! Runs a stage on a thread of its own, and ends that thread while the pipeline is idle.
+
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use disruptor_engine::supervise::Progress;
+use disruptor_engine::{Alarm, IdlePolicy, system};
+
+use crate::util::lock;
+
+/// The delay before another attempt if the OS refuses a thread.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The work of a stage. It returns [`Poll::Pending`] when it can give up its thread until the waker is woken.
+type Job = Box<dyn FnMut(&Waker) -> Poll<()> + Send>;
+
+/// Starts a thread for its job each time it is woken, until the job is done.
+pub(super) struct Runner {
+    name: String,
+    progress: Arc<Progress>,
+    policy: Option<IdlePolicy>,
+    /// Wakers take this lock, so it must not be held during a call to the stream.
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` while a thread runs the job, and once the job is done.
+    job: Option<Job>,
+    has_thread: bool,
+    /// Whether the runner was woken while its thread was running the job.
+    is_woken: bool,
+    retry: Option<Alarm>,
+}
+
+impl Runner {
+    /// Starts the job. Without a `policy`, this fails if the OS refuses a thread. With a policy, the runner
+    /// reports the refusal to `progress`, and keeps trying.
+    pub(super) fn start(
+        name: &str,
+        progress: Arc<Progress>,
+        policy: Option<IdlePolicy>,
+        job: Job,
+    ) -> io::Result<()> {
+        let state = Mutex::new(State { job: Some(job), ..State::default() });
+        Arc::new(Self { name: name.to_owned(), progress, policy, state }).ensure_thread()
+    }
+
+    fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        state.is_woken = true;
+        if state.has_thread || state.job.is_none() {
+            return Ok(());
+        }
+        let runner = Arc::clone(&self);
+        match (thread::Builder::new().name(self.name.clone()).spawn(move || runner.run()), &self.policy) {
+            (Ok(_), _) => (state.has_thread, state.retry) = (true, None),
+            (Err(error), None) => return Err(error),
+            (Err(error), Some(policy)) => {
+                self.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));
+                state.retry = Some(policy.wake_at(Instant::now() + RETRY_DELAY, Arc::clone(&self).into()));
+            }
+        }
+        Ok(())
+    }
+
+    fn run(self: Arc<Self>) {
+        let waker = Waker::from(Arc::clone(&self));
+        let mut state = lock(&self.state);
+        while std::mem::take(&mut state.is_woken) {
+            let mut job = state.job.take().expect("only this thread takes the job");
+            drop(state);
+            if job(&waker).is_ready() {
+                return;
+            }
+            state = lock(&self.state);
+            state.job = Some(job);
+        }
+        state.has_thread = false;
+    }
+}
+
+impl Wake for Runner {
+    fn wake(self: Arc<Self>) {
+        // Only a runner with a policy is ever woken, and such a runner retries by itself.
+        let _ = self.ensure_thread();
+    }
+}

@@ -1,0 +1,251 @@
+//! Opens the pipelines while the server is already answering requests.
+//!
+//! Background threads open the pipelines in the order of their names. A request for a pipeline that isn't
+//! open yet opens that pipeline itself, so clients can't tell whether the server is still starting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+
+use disruptor_api::Definition;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::watch;
+
+use super::{Hosted, Pipelines, is_replica, needs_cluster};
+use crate::pipeline::{Pipeline, targets};
+use crate::util::lock;
+
+/// The number of pipelines that are opened before the server's start returns.
+const FOREGROUND_PIPELINES: usize = 32;
+
+/// The number of background threads. They spend most of their time waiting for syncs.
+const THREADS: usize = 4;
+
+/// The pipelines that the server hasn't tried to open yet.
+#[derive(Debug)]
+pub(super) struct Unopened {
+    state: Mutex<State>,
+    changed: Condvar,
+    is_empty: watch::Sender<bool>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Each pipeline with its definition from the configuration, which is used if it doesn't exist yet.
+    waiting: BTreeMap<String, Option<Box<Definition>>>,
+    /// The pipelines that a thread is opening now.
+    claimed: BTreeSet<String>,
+}
+
+/// The right to open a pipeline. Dropping it wakes the threads that wait for the pipeline.
+struct Claim<'a> {
+    unopened: &'a Unopened,
+    name: String,
+    configured: Option<Box<Definition>>,
+}
+
+impl Unopened {
+    pub(super) fn new(names: impl Iterator<Item = String>) -> Self {
+        let waiting: BTreeMap<_, _> = names.map(|name| (name, None)).collect();
+        Self {
+            is_empty: watch::Sender::new(waiting.is_empty()),
+            state: Mutex::new(State { waiting, claimed: BTreeSet::new() }),
+            changed: Condvar::new(),
+        }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = lock(&self.state);
+        let result = change(&mut state);
+        let is_empty = state.waiting.is_empty() && state.claimed.is_empty();
+        self.is_empty.send_if_modified(|was_empty| std::mem::replace(was_empty, is_empty) != is_empty);
+        self.changed.notify_all();
+        result
+    }
+
+    fn has(&self, name: &str) -> bool {
+        let state = lock(&self.state);
+        state.waiting.contains_key(name) || state.claimed.contains(name)
+    }
+
+    /// Claims the pipeline with this name, or without a name the first pipeline.
+    fn claim(&self, name: Option<&str>) -> Option<Claim<'_>> {
+        let (name, configured) = self.change(|State { waiting, claimed }| {
+            let (name, configured) = match name {
+                Some(name) => waiting.remove_entry(name)?,
+                None => waiting.pop_first()?,
+            };
+            claimed.insert(name.clone());
+            Some((name, configured))
+        })?;
+        Some(Claim { unopened: self, name, configured })
+    }
+
+    fn wait_while(&self, is_busy: impl Fn(&BTreeSet<String>) -> bool) {
+        let waited = self.changed.wait_while(lock(&self.state), |state| is_busy(&state.claimed));
+        drop(waited.unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Forgets the pipelines that are still waiting, and waits for those that are being opened.
+    pub(super) fn cancel(&self) {
+        self.change(|state| state.waiting.clear());
+        self.wait_while(|claimed| !claimed.is_empty());
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.unopened.change(|state| state.claimed.remove(&self.name));
+    }
+}
+
+impl Pipelines {
+    /// Whether the server is still opening its pipelines, so that [`list`](Self::list) is incomplete.
+    pub(crate) fn is_opening(&self) -> bool {
+        !*self.unopened.is_empty.borrow()
+    }
+
+    /// Waits until the server has tried to open every pipeline.
+    pub(crate) async fn opened(&self) {
+        // The wait can't fail, because `self` owns the sender.
+        let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
+    }
+
+    /// Records the replicas in the data directory as failures. The cluster opens them itself, and must know
+    /// them when it starts.
+    pub(crate) fn find_replicas(&self) {
+        self.unopened.change(|state| {
+            state.waiting.retain(|name, _| {
+                let directory = self.directory.join(name);
+                let is_replica = Pipeline::exists(&directory) && is_replica(&directory);
+                if is_replica {
+                    self.fail(name, vec![needs_cluster()]);
+                }
+                !is_replica
+            });
+        });
+    }
+
+    /// Adds the local pipelines of the configuration, so that requests find them before they are created.
+    pub(crate) fn expect(&self, configured: &[Definition]) {
+        let is_local = |it: &&Definition| {
+            !it.is_replicated()
+                && self.failure(&it.name).is_none()
+                && self.get_open(&it.name).is_none()
+                && !self.cluster().is_some_and(|cluster| cluster.has(&it.name))
+        };
+        let local: Vec<_> = configured.iter().filter(is_local).collect();
+        self.unopened.change(|State { waiting, claimed }| {
+            for definition in local.into_iter().filter(|it| !claimed.contains(&it.name)) {
+                let entry = waiting.entry(definition.name.clone()).or_default();
+                entry.get_or_insert_with(|| Box::new(definition.clone()));
+            }
+        });
+    }
+
+    /// Opens a pipeline if it is still waiting, or waits for the thread that is opening it.
+    pub(super) fn open_on_demand(&self, name: &str) {
+        if !self.unopened.has(name) {
+            return;
+        }
+        let open = || match self.unopened.claim(Some(name)) {
+            Some(claim) => self.open_claimed(claim),
+            None => self.unopened.wait_while(|claimed| claimed.contains(name)),
+        };
+        // A request must not hold up the other requests of its thread.
+        let is_request =
+            Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        if is_request { tokio::task::block_in_place(open) } else { open() }
+    }
+
+    /// Opens all pipelines that are still waiting, and waits for those that other threads are opening.
+    pub(super) fn open_all(&self) {
+        while self.open_next() {}
+        self.unopened.wait_while(|claimed| !claimed.is_empty());
+    }
+
+    /// Opens the first pipeline that is waiting. Returns false if there is none.
+    fn open_next(&self) -> bool {
+        self.unopened.claim(None).map(|claim| self.open_claimed(claim)).is_some()
+    }
+
+    /// Opens a pipeline, and then the pipelines to which its stages publish.
+    fn open_claimed(&self, claim: Claim<'_>) {
+        let mut claims = vec![claim];
+        while let Some(mut claim) = claims.pop() {
+            let hosted = if self.get_open(&claim.name).is_some() {
+                None
+            } else if Pipeline::exists(&self.directory.join(&claim.name)) {
+                self.open_stored(&claim.name).map_err(|problems| self.fail(&claim.name, problems)).ok()
+            } else {
+                claim.configured.take().and_then(|definition| self.create_configured(*definition))
+            };
+            let names = hosted.iter().flat_map(|hosted| targets(hosted.pipeline.spec()).into_keys());
+            claims.extend(names.filter_map(|name| self.unopened.claim(Some(&name))));
+        }
+    }
+
+    /// Creates a pipeline of the configuration. After a failure, the server's start tries again, and reports
+    /// the error.
+    fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
+        let definition = self.kinds().services.adopt(definition, None).ok()?;
+        // A service's log determines the first sequence of its outputs.
+        definition
+            .service
+            .iter()
+            .filter(|log| **log != definition.name)
+            .for_each(|log| self.open_on_demand(log));
+        self.create_new(definition).ok()
+    }
+}
+
+/// The threads that open pipelines in the background. Dropping this value stops them.
+#[derive(Debug)]
+pub(crate) struct Opener {
+    stop: Option<Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Opener {
+    /// Opens the first pipelines on this thread. Returns `None` if no pipeline is left. Otherwise background
+    /// threads open the rest, and then call `done`.
+    pub(crate) fn start(pipelines: &Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> Option<Self> {
+        (0..FOREGROUND_PIPELINES).all(|_| pipelines.open_next());
+        let (own, (stop, stopped)) = (Arc::clone(pipelines), mpsc::channel());
+        let open_rest = move || {
+            Self::open_rest(&own, &Mutex::new(stopped));
+            if !own.is_opening() {
+                done();
+            }
+        };
+        let is_left = !lock(&pipelines.unopened.state).waiting.is_empty();
+        let thread = is_left.then(|| thread::Builder::new().name("open".to_owned()).spawn(open_rest));
+        if let Some(Ok(thread)) = thread {
+            return Some(Self { stop: Some(stop), thread: Some(thread) });
+        }
+        pipelines.open_all();
+        None
+    }
+
+    fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
+        let is_running = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
+        let work = || while is_running() && pipelines.open_next() {};
+        thread::scope(|scope| {
+            for _ in 1..THREADS {
+                // If the OS refuses a thread, the other threads do its work.
+                let _ = thread::Builder::new().name("open".to_owned()).spawn_scoped(scope, work);
+            }
+            work();
+        });
+        pipelines.unopened.wait_while(|claimed| !claimed.is_empty());
+    }
+}
+
+impl Drop for Opener {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        // A thread that panicked has already printed its message.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
