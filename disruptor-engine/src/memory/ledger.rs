@@ -157,8 +157,12 @@ impl Ledger {
     /// one pipeline therefore gets at most about half of a share, and the rest stays free for others.
     pub(super) fn has_room(&self, Resize { owners, purpose, from, to }: Resize) -> bool {
         let (share, used) = (self.share(purpose), self.used(purpose));
-        let room = self.limit.saturating_sub(self.total - used).min(share);
-        let room = room.max(self.limit / GUARANTEE_DIVISOR);
+        // A burst of requests or readers must not lock out new connections, such as health checks.
+        let taken = match purpose {
+            Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
+            _ => self.total - used,
+        };
+        let room = self.limit.saturating_sub(taken).min(share).max(self.limit / GUARANTEE_DIVISOR);
         let held = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
         let (others, held) = (used - from, owners.iter().flatten().map(held).sum::<usize>());
         // Some work can't be split, so one large reservation may exceed the share. It is admitted while half

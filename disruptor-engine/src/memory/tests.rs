@@ -48,6 +48,14 @@ fn stages_and_rings_get_memory_while_clients_hold_the_whole_budget() {
 }
 
 #[test]
+fn a_burst_of_requests_leaves_room_for_connections() {
+    let budget = Budget::new(128 * MIB);
+    let _open = budget.client(1).charge(Use::Connections, 64 * MIB);
+    let _burst = budget.account("a").charge(Use::Requests, 64 * MIB);
+    assert!(budget.client(1).try_reserve(Use::Connections, MIB).is_some());
+}
+
+#[test]
 fn only_one_request_at_a_time_exceeds_the_share() {
     let budget = Budget::new(128 * MIB);
     let first = budget.account("a").try_reserve(Use::Requests, 90 * MIB);

@@ -30,8 +30,8 @@ where
     let span = traces::request_span(&request);
     let forwarded_for = forward::forwarded_for(request.headers()).filter(|_| app.is_member(client));
     let caller = Caller(forwarded_for.unwrap_or(client.address));
-    let mut holder = None;
-    let response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
+    let (mut holder, is_safe) = (None, request.method().is_safe());
+    let mut response = match guard::check(app, forwarded_for.is_none().then_some(client), &request, started) {
         Err(failure) => failure.into_response(),
         Ok(name) => {
             holder = name;
@@ -50,6 +50,10 @@ where
             }
         }
     };
+    if is_safe {
+        // Box this future, so that the futures of all other requests stay small.
+        response = Box::pin(body::reserve_response(app, caller, response)).await;
+    }
     let status = response.status().as_u16();
     // Relaxed: the counter guards no other data.
     app.counters.answers[usize::from(status / 100).min(5)].fetch_add(1, Ordering::Relaxed);

@@ -1,10 +1,11 @@
-//! Reads request bodies within the memory budget.
+//! Keeps the bodies of requests and responses within the memory budget.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_engine::memory::{Account, Reservation, Use};
 use futures_util::FutureExt;
@@ -208,16 +209,19 @@ impl<'a> BodyMemory<'a> {
 
     /// Makes a body keep this memory reserved until the body is dropped.
     pub(super) fn attach_to(self, body: Bytes) -> Bytes {
-        struct Reserved {
-            body: Bytes,
-            _reservation: Option<Reservation>,
-        }
-        impl AsRef<[u8]> for Reserved {
-            fn as_ref(&self) -> &[u8] {
-                &self.body
-            }
-        }
         Bytes::from_owner(Reserved { body, _reservation: self.reservation })
+    }
+}
+
+/// Bytes with the reservation that covers them.
+struct Reserved {
+    body: Bytes,
+    _reservation: Option<Reservation>,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
     }
 }
 
@@ -320,4 +324,20 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
         let _held = &reservation;
         error
     })))
+}
+
+/// Counts a complete response against the budget until the client has received it. Without room, the response
+/// is replaced by a refusal, so the request must have had no effect.
+pub(super) async fn reserve_response(app: &App, caller: Caller, response: Response) -> Response {
+    let Some(bytes) = response.body().size_hint().exact().filter(|bytes| *bytes > MAX_PIECEMEAL_BYTES as u64)
+    else {
+        return response;
+    };
+    let Some(reservation) = app.memory.client(caller.0).try_reserve(Use::Requests, bytes as usize) else {
+        return refuse(app, "the server has no memory for this response now").into_response();
+    };
+    let (head, body) = response.into_parts();
+    // A body of known length is already in memory, so collecting it can't fail.
+    let body = body.collect().await.unwrap_or_default().to_bytes();
+    Response::from_parts(head, Bytes::from_owner(Reserved { body, _reservation: Some(reservation) }).into())
 }

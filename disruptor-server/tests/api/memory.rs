@@ -170,6 +170,22 @@ fn stalled_readers_hold_no_events_and_later_get_every_byte() {
     assert!(texts.eq(events));
 }
 
+#[test]
+fn a_large_response_counts_until_its_client_has_read_it() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let pipeline = "stages: {fail: {map: 'error(\"no\")'}}";
+    let server = configure(scratch.path(), "64 MiB", pipeline).start().expect("started");
+    let address = server.address();
+    for _ in 0..8 {
+        call(address, &format!("POST {EVENTS}?until=fail"), &[JSON], event(900_000).as_bytes()).expect(200);
+    }
+    let stalled = read_head(send_head(address, 1, "GET /api/v1/disruptor/orders/dead", ""));
+    let reserved = used(address, "requests");
+    let bytes = stalled.end().expect(200).body.len();
+    assert!(reserved >= bytes && bytes > MIB, "{reserved} for {bytes}");
+    until("the response is released", || used(address, "requests") == 0);
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn one_client_cannot_take_all_connections() {
