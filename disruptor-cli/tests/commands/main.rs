@@ -13,6 +13,7 @@ mod manage;
 mod program;
 mod rings;
 mod rotation;
+mod services;
 mod system_limits;
 mod systemd;
 mod tables;

@@ -228,7 +228,9 @@ impl Pipeline {
         }
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
-        let host = definition.service.as_ref().and_then(|service| kinds.services.get(service));
+        // A copy of the directory, such as a backup inside the data directory, doesn't belong to the service.
+        let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
+        let host = definition.service.as_ref().filter(|_| is_original).and_then(|it| kinds.services.get(it));
         Ok(Self {
             link: host.map(|host| host.link(&definition, stream.clone())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Consistency, Definition, Problem};
-use disruptor_service::Phase;
+use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
+use disruptor_service::{Phase, is_internal};
 
 pub(crate) use host::{Link, ServiceHost};
 pub use served::Served;
@@ -31,6 +32,9 @@ const OUTPUTS_SUFFIX: &str = "-outputs";
 /// Leaves room for the suffix in a pipeline's name.
 const MAX_NAME_BYTES: usize = 100 - OUTPUTS_SUFFIX.len();
 
+/// Limits how far a request for the last calls searches backwards in a log.
+const MAX_SEARCHED_ENTRIES: Sequence = 1 << 18;
+
 /// Returns the name of the pipeline that receives a service's output events.
 pub(crate) fn outputs_name(service: &str) -> String {
     format!("{service}{OUTPUTS_SUFFIX}")
@@ -39,6 +43,27 @@ pub(crate) fn outputs_name(service: &str) -> String {
 /// Whether the definition describes the log of a service.
 pub(crate) fn is_log(definition: &Definition) -> bool {
     definition.service.as_ref() == Some(&definition.name)
+}
+
+/// Returns the sequence from which a service's log has this many calls. Readers don't get the service's own
+/// entries, so these entries must not count.
+pub(crate) fn find_last_calls(log: &Stream, mut calls: u64) -> Result<Sequence, ConsumeError> {
+    let (mut end, mut step) = (log.committed(), 64);
+    let first = log.first_sequence()?;
+    let floor = first.max(end - MAX_SEARCHED_ENTRIES);
+    while end > floor {
+        let start = floor.max(end - step);
+        let (mut entries, mut found) = (log.consumer(Start::At(start)), Vec::new());
+        while let Some(entry) = entries.try_next()?.filter(|entry| entry.sequence < end) {
+            found.extend((!is_internal(&entry)).then_some(entry.sequence));
+        }
+        if let Some(index) = (found.len() as u64).checked_sub(calls) {
+            return Ok(found[index as usize]);
+        }
+        (calls, end, step) = (calls - found.len() as u64, start, step * 4);
+    }
+    // Beyond the searched range, assume that every entry is a call.
+    Ok(end.saturating_sub_unsigned(calls).max(first))
 }
 
 /// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.

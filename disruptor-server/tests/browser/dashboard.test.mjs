@@ -29,10 +29,10 @@ after(() => browser.close());
  * Runs a test with a server and a tab.
  * @param {object} config
  * @param {(tab: Tab, server: Server) => Promise<void>} test
- * @param {{files?: Record<string, string>, phone?: boolean, dark?: boolean}} [options]
+ * @param {{files?: Record<string, string>, phone?: boolean, dark?: boolean, example?: string}} [options]
  */
-async function withServer(config, test, { files, ...kind } = {}) {
-  const server = await Server.start(config, files);
+async function withServer(config, test, { files, example, ...kind } = {}) {
+  const server = await Server.start(config, files, [], example);
   try {
     const tab = await Tab.open(browser, server.url, kind);
     await test(tab, server);
@@ -78,6 +78,29 @@ describe("dashboard", { concurrency: 4 }, () => {
         proxy.stop();
       }
     }));
+
+  it("a service: its stages are shown, and it is called, queried and snapshotted", () =>
+    withServer(
+      {},
+      async (tab, server) => {
+        await tab.page.goto(`${server.url}/#/pipelines/ledger`);
+        await tab.see("#service-summary", "Phase: live");
+        await tab.see("#graph", "unmarshal");
+        await tab.see("#stage-rows", "business");
+        await tab.fill("#call-data", '{"from": "bank", "to": "ben", "amount": 5}');
+        await tab.click("#call button", "Call");
+        await tab.see("#call-status", '"ok":true');
+        await tab.fill("#call-data", '{"account": "ben"}');
+        await tab.click("#call button", "Query");
+        await tab.see("#call-status", '"balance":5');
+        await tab.click("#service-snapshot");
+        await tab.see("#service-latest", "bytes at sequence");
+        await tab.click("#service-outputs");
+        await tab.see("#outputs-of", "ledger");
+        await tab.see("#events", '"amount":5');
+      },
+      { example: "ledger" },
+    ));
 
   it("an empty server: the first pipeline is created and gets an event by hand", () =>
     withServer({}, async (tab, server) => {

@@ -4,7 +4,7 @@ import { spawn } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
 
 /** The target of `http` stages. It answers with this status, or not at all while that is 0. */
@@ -65,8 +65,10 @@ export class Server {
   /**
    * @param {string} data
    * @param {string[]} options
+   * @param {string} [example] An example program that runs instead of `disruptor serve`.
    */
-  constructor(data, options) {
+  constructor(data, options, example) {
+    this.example = example;
     this.data = data;
     this.options = options;
     this.url = "";
@@ -77,9 +79,10 @@ export class Server {
    * @param {object} [config] What the file of `--config` has.
    * @param {Record<string, string>} [files] Further files in the directory.
    * @param {string[]} [options] Further options of `disruptor serve`.
+   * @param {string} [example] An example program that runs instead of `disruptor serve`.
    */
-  static async start(config = {}, files = {}, options = []) {
-    const server = new Server(await mkdtemp(join(tmpdir(), "dashboard-")), options);
+  static async start(config = {}, files = {}, options = [], example = undefined) {
+    const server = new Server(await mkdtemp(join(tmpdir(), "dashboard-")), options, example);
     for (const [name, text] of Object.entries({ ...files, "server.config": JSON.stringify(config) })) {
       await writeFile(join(server.data, name), text);
     }
@@ -89,10 +92,13 @@ export class Server {
 
   /** Starts the process, or starts it again with the same address and data. */
   async resume() {
-    const program = process.env.DISRUPTOR ?? "target/debug/disruptor";
+    const disruptor = process.env.DISRUPTOR ?? "target/debug/disruptor";
+    const program = this.example ? join(dirname(disruptor), this.example) : disruptor;
     const config = join(this.data, "server.config");
-    const words = ["serve", "--bind", this.#bind, "--data", this.data, "--config", config, ...this.options];
-    const child = spawn(program, words, { stdio: ["ignore", "ignore", "pipe"] });
+    const words = ["--bind", this.#bind, "--data", this.data, "--config", config, ...this.options];
+    const child = spawn(program, this.example ? words : ["serve", ...words], {
+      stdio: ["ignore", "ignore", "pipe"],
+    });
     this.#process = child;
     for await (const line of createInterface({ input: child.stderr })) {
       const address = /^listening on ([\d.:]+)/.exec(line)?.[1];

@@ -8,17 +8,18 @@ use serde::{Deserialize, Serialize};
 
 disruptor! {
     struct Bank;
-    event: Request = Request { raw: Vec::new(), transfer: Err(String::new()), outcome: Outcome::default() };
+    event: Request;
     input: raw: Vec<u8>;
     reply: outcome: Outcome;
-    unmarshal(&raw, &mut transfer) = parse;
-    business(&transfer, &mut outcome, context) { state: Ledger } = Ledger::transfer;
+    unmarshal(&raw, &mut transfer, &mut outcome) = parse;
+    business(&transfer, &mut outcome, context) { state: Ledger } = Ledger::book;
     < journal -> (replicate, unmarshal) -> business >
 }
 
+#[derive(Default)]
 struct Request {
     raw: Vec<u8>,
-    transfer: Result<Transfer, String>,
+    transfer: Option<Transfer>,
     outcome: Outcome,
 }
 
@@ -43,15 +44,16 @@ struct Query {
     account: String,
 }
 
-/// Balances have 128 bits, so that no number of 64-bit transfers can overflow them in practice.
+/// A 128-bit balance can absorb 2^63 transfers of the largest amount.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Ledger(BTreeMap<String, i128>);
 
 stored_as_json!(Transfer, Outcome);
 state_as_json!(Ledger);
 
-fn parse(raw: &[u8], transfer: &mut Result<Transfer, String>) {
-    *transfer = serde_json::from_slice(raw).map_err(|error| format!("invalid transfer: {error}"));
+fn parse(raw: &[u8], transfer: &mut Option<Transfer>, outcome: &mut Outcome) {
+    let parsed = serde_json::from_slice(raw);
+    *transfer = parsed.inspect_err(|error| outcome.error = Some(format!("invalid transfer: {error}"))).ok();
 }
 
 impl Ledger {
@@ -59,20 +61,14 @@ impl Ledger {
         self.0.get(account).copied().unwrap_or(0)
     }
 
-    fn transfer(
-        &mut self,
-        transfer: &Result<Transfer, String>,
-        outcome: &mut Outcome,
-        context: &mut Context,
-    ) {
-        let covered =
-            transfer.iter().find(|it| it.from == "bank" || self.balance(&it.from) >= it.amount.into());
-        if let Some(transfer) = covered {
+    fn book(&mut self, transfer: &Option<Transfer>, outcome: &mut Outcome, context: &mut Context) {
+        let Some(transfer) = transfer else { return };
+        outcome.ok = transfer.from == "bank" || self.balance(&transfer.from) >= transfer.amount.into();
+        if outcome.ok {
             *self.0.entry(transfer.from.clone()).or_default() -= i128::from(transfer.amount);
             *self.0.entry(transfer.to.clone()).or_default() += i128::from(transfer.amount);
             context.emit(transfer);
         }
-        *outcome = Outcome { ok: covered.is_some(), error: transfer.as_ref().err().cloned() };
     }
 }
 

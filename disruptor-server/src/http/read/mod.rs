@@ -15,7 +15,7 @@ use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
-use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
+use disruptor_engine::{ConsumeError, Sequence, Start};
 use futures_util::{StreamExt, stream};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
@@ -28,6 +28,8 @@ use super::problem::{Failure, OtherResponses};
 use super::{Count, Path, Query, Shared, find};
 use crate::http::publish::check_stage;
 use crate::lines::{Frame, Writer};
+use crate::pipeline::Pipeline;
+use crate::services;
 use outlet::Outlet;
 use reading::{End, Reading, Step, id_block};
 use resume::LastEvent;
@@ -134,7 +136,7 @@ pub(super) async fn read(
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
-    let mut start = parse_start(stream, query.from.as_deref())?;
+    let mut start = parse_start(&hosted.pipeline, query.from.as_deref())?;
     let header = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
     let last = header.map(|id| id.to_str().unwrap_or_default()).or(query.last_event_id.as_deref());
     let last = last.map(str::parse::<LastEvent>).transpose()?;
@@ -184,11 +186,17 @@ pub(super) async fn read(
     Ok((headers, instance, body).into_response())
 }
 
-fn parse_start(stream: &Stream, from: Option<&str>) -> Result<Start, Failure> {
+fn parse_start(pipeline: &Pipeline, from: Option<&str>) -> Result<Start, Failure> {
+    let stream = pipeline.stream();
     Ok(match from {
         None => Start::First,
         Some("live") => Start::At(stream.committed()),
         Some(from) => match from.parse::<Sequence>() {
+            Ok(from) if from < 0 && services::is_log(pipeline.spec()) => {
+                Start::At(tokio::task::block_in_place(|| {
+                    services::find_last_calls(stream, from.unsigned_abs())
+                })?)
+            }
             // Start that many events before the end, or at the oldest retained event if there are fewer.
             Ok(from) if from < 0 => {
                 Start::At(stream.committed().saturating_add(from).max(stream.first_sequence()?))
