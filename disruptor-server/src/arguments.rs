@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Parser};
+use clap::{Args, Parser, Subcommand};
 
+use crate::pipeline::STREAM;
+use crate::services::outputs_name;
 use crate::{Builder, ClusterSettings, Error};
 
 /// The flags of a server. To add flags of your own, flatten this struct into your `clap` parser, and pass it
@@ -55,6 +57,28 @@ pub struct Arguments {
 struct Program {
     #[command(flatten)]
     server: Arguments,
+    #[command(subcommand)]
+    tool: Option<Tool>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Tool {
+    /// Replay a service's log through this build, and report the first reply or output that differs. This
+    /// changes no files, so the server can keep running
+    Replay(ReplayArguments),
+}
+
+#[derive(Debug, Args)]
+struct ReplayArguments {
+    /// The server's data directory, or a copy of it [default: data]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// The service to replay, if the program has several
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    /// Show the state after this sequence instead
+    #[arg(long, value_name = "SEQUENCE")]
+    state_at: Option<i64>,
 }
 
 impl Builder {
@@ -89,15 +113,35 @@ impl Builder {
 
     /// Runs the server as the program's `main` function. The program accepts the flags of `disruptor serve`,
     /// such as `--bind`, `--data`, `--config` and `--cluster`, and runs until it gets SIGINT or SIGTERM.
+    /// The subcommand `replay` checks a stored log against this build instead.
     ///
     /// Errors are printed to standard error. The exit code is 2 for invalid flags or an invalid
     /// configuration, and 1 for other errors.
     pub fn main(self) -> ExitCode {
-        let Err(error) = self.arguments(Program::parse().server).announce_and_run() else {
+        let Program { server, tool } = Program::parse();
+        let builder = self.arguments(server);
+        if let Some(Tool::Replay(arguments)) = tool {
+            return builder.replay(arguments);
+        }
+        let Err(error) = builder.announce_and_run() else {
             return ExitCode::SUCCESS;
         };
         print(format_args!("error: {error}"));
         ExitCode::from(if matches!(error, Error::Config(_)) { 2 } else { 1 })
+    }
+
+    fn replay(self, ReplayArguments { data, service, state_at }: ReplayArguments) -> ExitCode {
+        let is_chosen = |name: &String| service.as_ref().map_or(self.services.len() == 1, |it| it == name);
+        let Some((name, backend)) = self.services.iter().find(|(name, _)| is_chosen(name)) else {
+            let names: Vec<_> = self.services.iter().map(|(name, _)| name.as_str()).collect();
+            print(format_args!(
+                "error: choose one of this program's services with --service: {}",
+                names.join(", ")
+            ));
+            return ExitCode::from(2);
+        };
+        let data = data.as_ref().unwrap_or(&self.data);
+        backend.replay(data.join(name).join(STREAM), data.join(outputs_name(name)).join(STREAM), state_at)
     }
 }
 

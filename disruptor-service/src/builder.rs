@@ -1,7 +1,7 @@
 //! Configures and starts a service.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use disruptor_engine::Options;
@@ -123,13 +123,7 @@ impl<D: Declaration> Builder<D> {
     #[must_use]
     pub fn replay(self, directory: impl AsRef<Path>) -> Replay<D> {
         let directory = directory.as_ref();
-        self.replay_streams(directory.join("log"), directory.join("outputs"))
-    }
-
-    /// Like [`replay`](Self::replay), for a log and an output stream in directories of their own.
-    #[must_use]
-    pub fn replay_streams(self, log: impl Into<PathBuf>, outputs: impl Into<PathBuf>) -> Replay<D> {
-        Replay { recipe: self.recipe, config: self.config, log: log.into(), outputs: outputs.into() }
+        self.detached().replay(directory.join("log"), directory.join("outputs"))
     }
 
     /// Returns a service without streams, for a program that opens them and calls [`Service::attach`].

@@ -91,3 +91,12 @@ pub mod __private {
         pub use crate::expansion::*;
     }
 }
+
+/// Compiles the examples in these documentation pages.
+#[cfg(doctest)]
+mod pages {
+    #[doc = include_str!("../../docs/library/services.md")]
+    struct Services;
+    #[doc = include_str!("../../docs/library/testing-services.md")]
+    struct Testing;
+}

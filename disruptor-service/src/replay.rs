@@ -1,12 +1,14 @@
 //! Replays a stored log through this build, without changing any file.
 
 use std::fmt;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
 
 use disruptor_engine::{Error, Event, Reader};
 use disruptor_journal::Sequence;
 
-use crate::config::Config;
 use crate::decisions::{self, Decisions};
 use crate::declaration::{Declaration, Keeps};
 use crate::entry::{Entry, SnapshotHash};
@@ -14,15 +16,15 @@ use crate::failure::{Failure, FailureKind};
 use crate::hashes::{Hashes, SnapshotHashes};
 use crate::machine::{Machine, Results, show, show_all};
 use crate::outputs::parse_causation;
+use crate::shared::Shared;
 use crate::snapshot::{NOTES, Snapshot};
 use crate::state::State;
-use crate::wiring::Recipe;
+use crate::sync::lock;
 
 /// Replays a service's log through this build. It runs no effects and writes no files, so the service may be
 /// running meanwhile. [`Builder::replay`](crate::Builder::replay) creates it.
 pub struct Replay<D: Declaration> {
-    pub(crate) recipe: Recipe<D>,
-    pub(crate) config: Config,
+    pub(crate) shared: Arc<Shared<D>>,
     pub(crate) log: PathBuf,
     pub(crate) outputs: PathBuf,
 }
@@ -106,7 +108,7 @@ impl<D: Declaration> Replay<D> {
                     let hash = machine.snapshot()?.hash();
                     snapshot_hashes.verify(SnapshotHash {
                         next: sequence + 1,
-                        build: self.config.version,
+                        build: self.shared.config.version,
                         hash,
                     })
                 }
@@ -147,6 +149,27 @@ impl<D: Declaration> Replay<D> {
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
 
+    /// Prints the state at this sequence or, for `None`, the result of [`verify`](Self::verify). Returns the
+    /// program's exit code: 1 for a difference or a failure, and 2 if the log can't be read.
+    #[must_use]
+    pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
+        let result = match state_at {
+            Some(sequence) => self.state_at(sequence).map(|state| (state.to_string(), 0)),
+            None => self.verify().map(|it| (it.to_string(), it.difference.is_some().into())),
+        };
+        // The exit code is still right if the output is closed.
+        ExitCode::from(match result {
+            Ok((text, code)) => {
+                drop(writeln!(io::stdout(), "{text}"));
+                code
+            }
+            Err(failure) => {
+                drop(writeln!(io::stderr(), "error: {failure}"));
+                if failure.kind == FailureKind::Unreadable { 2 } else { 1 }
+            }
+        })
+    }
+
     fn open(&self) -> Result<(disruptor_journal::Reader, Decisions), Failure> {
         let path = self.log.join("journal");
         if !path.is_dir() {
@@ -162,7 +185,7 @@ impl<D: Declaration> Replay<D> {
     /// Returns the snapshots from which the log can be replayed, the oldest first.
     fn snapshots(&self, journal: &disruptor_journal::Reader) -> Result<Vec<Snapshot>, Failure> {
         let mut snapshots = Vec::new();
-        for name in NOTES.into_iter().filter(|_| !self.config.ignores_snapshots) {
+        for name in NOTES.into_iter().filter(|_| !self.shared.config.ignores_snapshots) {
             match Reader::note(&self.log, name) {
                 Ok(Some(bytes)) => snapshots.push(Snapshot::decode(&bytes)?),
                 Ok(None) | Err(Error::Damaged { .. }) => {}
@@ -185,8 +208,13 @@ impl<D: Declaration> Replay<D> {
         snapshot: Option<&Snapshot>,
         decisions: &Decisions,
     ) -> Result<Pass<D>, Failure> {
-        let machine =
-            Machine::new(&self.recipe, &self.config, snapshot.cloned(), decisions.clone(), usize::MAX)?;
+        let machine = Machine::new(
+            &lock(&self.shared.recipe),
+            &self.shared.config,
+            snapshot.cloned(),
+            decisions.clone(),
+            usize::MAX,
+        )?;
         Ok(Pass { entries: journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 

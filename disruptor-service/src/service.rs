@@ -1,6 +1,7 @@
 //! The handle of a running service.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, SystemTime};
@@ -14,6 +15,7 @@ use crate::entry::Entry;
 use crate::error::{CallError, Error};
 use crate::failure::{Failure, FailureKind};
 use crate::pending::{Answer, Pending};
+use crate::replay::Replay;
 use crate::request::Request;
 use crate::run;
 use crate::shared::{Commands, Shared, Stop, Streams};
@@ -336,6 +338,12 @@ impl<D: Declaration> Service<D> {
             _ => return true,
         };
         lock(&self.0.shared.commands).accepted_divergences.contains(&diverged_at)
+    }
+
+    /// Like [`Builder::replay`](crate::Builder::replay), for a log and an output stream in these directories.
+    #[must_use]
+    pub fn replay(&self, log: PathBuf, outputs: PathBuf) -> Replay<D> {
+        Replay { shared: Arc::clone(&self.0.shared), log, outputs }
     }
 
     /// Makes this replica the leader. It accepts calls once it has processed the whole log.

@@ -3,6 +3,8 @@
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
 use std::fmt;
+use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -255,6 +257,8 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn phase(&self) -> (Phase, Option<FailureKind>);
     fn status(&self) -> Status;
     fn monitor(&self) -> Option<Monitor>;
+    /// Replays the log in this directory, and prints the result.
+    fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode;
     /// Blocks until the action is complete.
     fn operate(&self, action: Action) -> Result<(), Error>;
     /// Tries once to append a call to the log, without blocking. The returned future has no timeout.
@@ -269,6 +273,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error> {
         self.service.attach(log, outputs)
+    }
+
+    fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode {
+        self.service.replay(log, outputs).print(state_at)
     }
 
     fn lead(&self) {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::{AgentOptions, BoxError, Engine, Options, Stream};
+use disruptor_service::Replay;
 
 use crate::analytics::{Analytics, Figures};
 use crate::matching::Matching;
@@ -35,6 +36,21 @@ pub struct Exchange {
 pub fn start_orders(directory: &Path, matching: Matching) -> Result<OrdersService, BoxError> {
     let log = Options::new().ring(RING_SLOTS);
     Ok(Orders { matching }.service().log(log).timeout(TIMEOUT).start(directory)?)
+}
+
+/// Returns a tool that replays the order path's log through this build.
+///
+/// # Errors
+/// Returns an error if the directory has no exchange, or can't be read.
+pub fn replay(directory: &Path) -> Result<Replay<Orders<()>>, BoxError> {
+    let orders = directory.join("orders");
+    if !orders.is_dir() {
+        return Err(
+            format!("{} has no log of orders: start the exchange there first", directory.display()).into()
+        );
+    }
+    let Opening { matching, .. } = Opening::of(directory, &orders)?;
+    Ok(Orders { matching }.service().replay(orders))
 }
 
 impl Exchange {

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::BoxError;
-use market::exchange::Exchange;
+use market::exchange::{self, Exchange};
 use market::ingestion::{csv, fix, websocket};
 use market::matching::Matching;
 use market::message::Command;
@@ -23,6 +23,8 @@ Runs a small exchange: a declared service that matches orders, and two agents th
   market --serve [--data DIR]        takes orders until it is ended: FIX 4.4 on 127.0.0.1:9878, JSON over
                                      WebSocket on 9879, and shows figures on http://127.0.0.1:9880
   market --serve --port N            uses the ports N, N + 1 and N + 2, or any free ports if N is 0
+  market --replay --data DIR         checks that this build gives the recorded replies and trades
+  market --state-at N --data DIR     shows the saved state after the sequence N
 
 Started again with the same DIR, it continues where it stopped, also after a crash.";
 
@@ -30,19 +32,17 @@ Started again with the same DIR, it continues where it stopped, also after a cra
 const MAX_FEED_ORDERS: u64 = 100_000;
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("{error}");
-            ExitCode::FAILURE
-        }
-    }
+    run().unwrap_or_else(|error| {
+        eprintln!("{error}");
+        ExitCode::FAILURE
+    })
 }
 
-fn run() -> Result<(), BoxError> {
+fn run() -> Result<ExitCode, BoxError> {
     use lexopt::prelude::*;
     let (mut orders, mut file, mut serves, mut data) = (200_000, None, false, None);
     let (mut rate, mut port) = (f64::INFINITY, 9878_u16);
+    let mut replay = None;
     let mut arguments = lexopt::Parser::from_env();
     while let Some(argument) = arguments.next()? {
         match argument {
@@ -52,12 +52,17 @@ fn run() -> Result<(), BoxError> {
             Long("data") => data = Some(PathBuf::from(arguments.value()?)),
             Long("serve") => serves = true,
             Long("port") => port = arguments.value()?.parse()?,
+            Long("replay") => replay = replay.or(Some(None)),
+            Long("state-at") => replay = Some(Some(arguments.value()?.parse()?)),
             Long("help") | Short('h') => {
                 println!("{HELP}");
-                return Ok(());
+                return Ok(ExitCode::SUCCESS);
             }
             other => return Err(other.unexpected().into()),
         }
+    }
+    if let Some(state_at) = replay {
+        return Ok(exchange::replay(&data.ok_or("a replay needs --data")?)?.print(state_at));
     }
     if rate.is_nan() || rate < 0.001 {
         return Err("--rate must be at least 0.001".into());
@@ -68,7 +73,7 @@ fn run() -> Result<(), BoxError> {
     std::fs::create_dir_all(&directory)?;
     let mut exchange = Exchange::start(&directory)?;
     if serves {
-        return serve(&exchange, &directory, port);
+        return serve(&exchange, &directory, port).map(|()| ExitCode::SUCCESS);
     }
     let (begun, first, mut gate) = (Instant::now(), exchange.matching()?.next_id, exchange.gate());
     let (running, finished) = channel::<()>();
@@ -106,7 +111,7 @@ fn run() -> Result<(), BoxError> {
     if !is_kept {
         std::fs::remove_dir_all(scratch)?;
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints a line for each agent.

@@ -23,6 +23,8 @@ fn an_exchange_that_is_killed_many_times_ends_with_the_same_books_and_trades() {
         }
         assert_eq!(summary(&mut market(&killed, ORDERS)), expected);
         assert_eq!(stored(&killed), stored(&calm));
+        let verified = summary(market(&killed, ORDERS).arg("--replay"));
+        assert!(verified.starts_with("no difference in "), "{verified}");
         assert!(expected.ends_with(&format!("\ntrades {}\n", stored(&calm)[0])), "{expected}");
     });
 }
