@@ -45,6 +45,8 @@ extern crate self as disruptor_ipc;
 mod claims;
 #[cfg(target_os = "linux")]
 mod declaration;
+#[cfg(feature = "journal")]
+mod encode;
 mod error;
 mod event;
 #[cfg(target_os = "linux")]

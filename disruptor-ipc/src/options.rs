@@ -32,6 +32,7 @@ pub struct Options {
     pub(crate) on_death: Vec<(String, OnDeath)>,
     pub(crate) on_producer_death: OnDeath,
     pub(crate) discard: bool,
+    pub(crate) replace: bool,
     pub(crate) users: Vec<u32>,
     pub(crate) mode: u32,
     pub(crate) group: Option<u32>,
@@ -51,6 +52,7 @@ impl Options {
             on_death: Vec::new(),
             on_producer_death: OnDeath::Hold,
             discard: false,
+            replace: false,
             users: Vec::new(),
             mode: 0o600,
             group: None,
@@ -101,6 +103,14 @@ impl Options {
     /// Lets `create` replace a ring that dead processes have left behind, even if it has unhandled events.
     pub fn discard(mut self) -> Self {
         self.discard = true;
+        self
+    }
+
+    /// Lets `create` replace a ring even if live processes use it. Those processes keep the old ring. This is
+    /// for `disruptor-service`, which has its own lock, and tells those processes to leave.
+    #[doc(hidden)]
+    pub fn replace(mut self) -> Self {
+        self.replace = true;
         self
     }
 

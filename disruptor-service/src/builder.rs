@@ -107,8 +107,9 @@ impl<D: Declaration> Builder<D> {
     ///
     /// # Errors
     /// Returns [`Error::Stream`] if the directory can't be opened.
-    pub fn spawn(self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+    pub fn spawn(mut self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
         let directory = directory.as_ref();
+        self.config.directory.get_or_insert_with(|| directory.to_owned());
         // `keep_at_most` would let retention remove entries that the snapshots need.
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
         let outputs =

@@ -1,5 +1,6 @@
 //! The settings of a service.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use disruptor_journal::Sequence;
@@ -14,6 +15,12 @@ pub(crate) struct Config {
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
     pub(crate) skips: Vec<Sequence>,
+    /// The stages that this process may run, or `None` for all that have a handler.
+    pub(crate) only_stages: Option<Vec<String>>,
+    /// Where the stage processes find this process.
+    pub(crate) directory: Option<PathBuf>,
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    pub(crate) queries: crate::processes::Queries,
     pub(crate) accepted_divergences: Vec<Sequence>,
 }
 
@@ -27,6 +34,10 @@ impl Default for Config {
             ignores_snapshots: false,
             new_stages: Vec::new(),
             skips: Vec::new(),
+            only_stages: None,
+            directory: None,
+            #[cfg(all(feature = "processes", target_os = "linux"))]
+            queries: crate::processes::Queries::default(),
             accepted_divergences: Vec::new(),
         }
     }

@@ -42,6 +42,8 @@ pub enum FailureKind {
     Storage,
     /// A [replay](crate::Replay) can't read the entries that it needs.
     Unreadable,
+    /// A process that runs stages has died. The service recovers as soon as every stage has a process again.
+    Process,
 }
 
 impl Failure {
@@ -86,6 +88,7 @@ impl Failure {
             FailureKind::Version => "run a newer build",
             FailureKind::Storage => "the service retries automatically",
             FailureKind::Unreadable => "check the directory and the sequence",
+            FailureKind::Process => "the service recovers when that process has been restarted",
         }
     }
 }

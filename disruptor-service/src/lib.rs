@@ -14,6 +14,7 @@
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
 //! | `run`, `shared` | the threads that recover, feed and supervise the ring |
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
+//! | `processes` | stages in other processes, with the feature `processes` |
 
 mod builder;
 mod collector;
@@ -33,6 +34,8 @@ mod machine;
 mod outputs;
 mod pending;
 mod ports;
+#[cfg_attr(not(all(feature = "processes", target_os = "linux")), path = "one_process.rs")]
+mod processes;
 mod replay;
 mod replies;
 mod request;
@@ -61,6 +64,8 @@ pub use entry::is_internal;
 pub use error::{CallError, Error};
 pub use failure::{Failure, FailureKind};
 pub use pending::{Answer, Pending};
+#[cfg(all(feature = "processes", target_os = "linux"))]
+pub use processes::Query;
 pub use replay::{Difference, Replay, StateAt, Verification};
 pub use request::Request;
 pub use service::Service;
@@ -84,7 +89,11 @@ pub mod __private {
 
     pub use crate::json::{from_json, to_json};
 
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    pub use crate::__disruptor_with_services as if_processes;
     pub use crate::__disruptor_with_services as if_services;
+    #[cfg(not(all(feature = "processes", target_os = "linux")))]
+    pub use disruptor_pipeline::__private::if_services as if_processes;
 
     /// What the expansion of a service needs.
     pub mod service {

@@ -13,6 +13,7 @@ use disruptor_journal::Sequence;
 use crate::declaration::{StageInfo, StageKind};
 use crate::failure::Failure;
 use crate::outputs::Produced;
+use crate::processes::Peers;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
 use crate::sync::{Waker, lock};
@@ -52,11 +53,21 @@ pub(crate) struct Port {
     timers: AtomicUsize,
 }
 
+impl Port {
+    /// Returns the due time of the worker's first timer, and the number of its timers.
+    pub(crate) fn timers(&self) -> (u64, usize) {
+        // Relaxed: the numbers guard no other data.
+        (self.due.load(Ordering::Relaxed), self.timers.load(Ordering::Relaxed))
+    }
+}
+
 /// Connects a stage with an effect.
 pub(crate) struct EffectPort {
     pub(crate) stage: usize,
-    /// The effect has handled every entry below this position. A simulation has no stored position.
+    /// The effect has handled every entry below this position.
     pub(crate) position: Option<Position>,
+    /// Takes the place of a stored position, in a simulation or in a process without the log.
+    unstored: AtomicI64,
     /// True on a standby while the leader runs a build without this effect.
     pub(crate) is_unknown_to_leader: Flag,
     /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
@@ -65,7 +76,24 @@ pub(crate) struct EffectPort {
 
 impl EffectPort {
     pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
-        Self { stage, position, error: Mutex::default(), is_unknown_to_leader: Flag::default() }
+        let (unstored, is_unknown_to_leader, error) = Default::default();
+        Self { stage, position, unstored, is_unknown_to_leader, error }
+    }
+
+    /// Returns the sequence below which the effect has handled every entry.
+    pub(crate) fn next(&self) -> Sequence {
+        // Relaxed: the position guards no other data.
+        self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
+    }
+
+    /// Moves the position forward, in memory only.
+    #[inline]
+    pub(crate) fn advance(&self, next: Sequence) {
+        match &self.position {
+            Some(position) => position.advance(next),
+            // Relaxed: the position guards no other data.
+            None => _ = self.unstored.fetch_max(next, Ordering::Relaxed),
+        }
     }
 }
 
@@ -117,6 +145,7 @@ pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
     pub(crate) effects: Vec<EffectPort>,
+    pub(crate) peers: Peers,
     pub(crate) parts: Sender<Part>,
     /// The records of hashes whose slots are on their way to the collector.
     pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
@@ -164,6 +193,7 @@ impl Ports {
             signals,
             workers: workers.collect(),
             effects,
+            peers: Peers::default(),
             parts,
             hash_records: Mutex::default(),
             last_output: Mutex::default(),
@@ -179,6 +209,12 @@ impl Ports {
             sleeps_until: AtomicU64::new(0),
             failure: Mutex::default(),
         }
+    }
+
+    /// Returns the index in [`workers`](Self::workers) of a stage's worker.
+    pub(crate) fn worker(&self, stage: usize, worker: usize) -> usize {
+        let port = self.workers.iter().position(|port| (port.stage, port.worker) == (stage, worker));
+        port.expect("the declaration lists this worker")
     }
 
     /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
@@ -226,7 +262,6 @@ impl Ports {
     }
 
     pub(crate) fn timers(&self) -> usize {
-        // Relaxed: the count guards no other data.
-        self.workers.iter().map(|port| port.timers.load(Ordering::Relaxed)).sum()
+        self.workers.iter().map(|port| port.timers().1).sum()
     }
 }

@@ -11,7 +11,7 @@ use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
 use crate::gate::{Admission, Promised};
 use crate::pending::{Answer, Pending, promise};
-use crate::shared::Shared;
+use crate::shared::{RunHandle, Shared};
 use crate::state::State;
 use crate::sync::{catch, lock};
 
@@ -222,24 +222,33 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(())
     }
 
+    /// Returns the current run, if its state is recent enough for this request.
+    pub(crate) fn queried_run(&self) -> Result<Arc<RunHandle>, CallError> {
+        let run = self.shared.readable_run()?;
+        if self.shared.gate.processed() > self.after { Ok(run) } else { Err(CallError::Recovering) }
+    }
+
     /// Takes the closure out of `read` only if the query is sent.
-    fn try_query<S: State, T: Send + 'static>(
+    pub(crate) fn try_query<S: State, T: Send + 'static>(
         &self,
         (stage, worker): (usize, usize),
         read: &mut Option<impl FnOnce(&S) -> T + Send + 'static>,
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
-        let run = self.shared.readable_run()?;
-        if self.shared.gate.processed() <= self.after {
-            return Err(CallError::Recovering);
+        let run = self.queried_run()?;
+        if run.ports.peers.runs(stage) {
+            let name = D::STAGES[stage].name;
+            let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
+            return Err(CallError::Invalid { reason });
         }
         let (read, (promise, pending)) = (read.take().expect("a query is sent once"), promise(deadline));
-        let port = run.ports.workers.iter().find(|port| (port.stage, port.worker) == (stage, worker));
-        lock(&port.expect("the declaration lists this worker").queries).push(Box::new(|state, sequence| {
-            let state = state.downcast_ref().expect("the declaration names this type");
-            let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
-            promise.complete(value.map(|value| Answer::new(sequence, value)));
-        }));
+        lock(&run.ports.workers[run.ports.worker(stage, worker)].queries).push(Box::new(
+            |state, sequence| {
+                let state = state.downcast_ref().expect("the declaration names this type");
+                let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
+                promise.complete(value.map(|value| Answer::new(sequence, value)));
+            },
+        ));
         run.send_marker();
         Ok(pending)
     }
@@ -258,7 +267,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 
     /// Repeats an attempt until the service can take the request, or until the deadline.
-    fn retry<T>(
+    pub(crate) fn retry<T>(
         &self,
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
@@ -273,7 +282,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         result
     }
 
-    async fn retry_async<T>(
+    pub(crate) async fn retry_async<T>(
         &self,
         mut attempt: impl FnMut(Option<Instant>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
@@ -301,7 +310,7 @@ fn encode<'b>(buffer: &'b mut EncodeBuffer, input: &impl Encode) -> Result<&'b [
     encoded.map_err(|error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") })
 }
 
-fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {
+pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {
     let sequence = answers.iter().map(|answer| answer.sequence).min().unwrap_or(-1);
     Answer::new(sequence, answers.into_iter().map(|answer| answer.value).collect())
 }

@@ -320,6 +320,10 @@ impl<D: Declaration> Service<D> {
             });
         }
         let (shared, streams) = (Arc::clone(&self.0.shared), Streams { log, outputs });
+        lock(&shared.recipe)
+            .places
+            .check(D::STAGES, &shared.config)
+            .map_err(|reason| Error::Rejected { reason })?;
         shared.update(|it| (it.streams, it.status.phase) = (Some(streams.clone()), Phase::Recovering));
         let thread = thread::Builder::new().name(format!("{}/supervisor", D::NAME));
         let spawned = thread.spawn(move || run::supervise(&shared, &streams)).inspect_err(|_| {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::Position;
 use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::{Fatal, HandlerResult};
 
@@ -242,18 +241,17 @@ impl Effect {
     #[inline(never)]
     fn wait_for_leader(&mut self, sequence: Sequence) -> HandlerResult {
         let port = &self.ports.effects[self.port];
-        let position = port.position.as_ref();
         loop {
             self.leads = self.ports.signals.leads.get();
-            if !self.leads && position.is_none() {
+            if !self.leads && port.position.is_none() && !self.ports.peers.has_main_process() {
                 // A replay or a simulated standby has no leader to wait for.
                 self.next = sequence + 1;
             }
             // A new effect starts with the first call after a replica with that effect takes over.
             if !self.leads && port.is_unknown_to_leader.get() {
-                position.inspect(|position| position.advance(sequence + 1));
+                port.advance(sequence + 1);
             }
-            self.next = self.next.max(position.map_or(0, Position::get));
+            self.next = self.next.max(port.next());
             if self.leads || sequence < self.next {
                 return Ok(());
             }
@@ -282,9 +280,9 @@ impl Effect {
             return Ok(());
         }
         self.next = next;
-        let Some(position) = &self.ports.effects[self.port].position else { return Ok(()) };
-        position.advance(next);
-        if writes {
+        let port = &self.ports.effects[self.port];
+        port.advance(next);
+        if writes && let Some(position) = &port.position {
             position
                 .write()
                 .map_err(|error| stop(&self.ports, Failure::storage(error).in_stage(self.name)))?;

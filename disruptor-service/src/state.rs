@@ -11,6 +11,10 @@ use crate::context::Context;
 ///
 /// To take a snapshot, the stage clones its state, and another thread saves the clone. A clone must therefore
 /// share no mutable data with the original. The stage pauses for as long as `clone` takes.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be the state of a stage",
+    note = "implement `State` for it, so that snapshots can `save` and `load` it"
+)]
 pub trait State: Clone + Send + 'static {
     /// Appends the whole state. Equal states must produce equal bytes, because replicas compare hashes of
     /// these bytes.

@@ -58,6 +58,10 @@ pub struct Status {
     pub snapshot_problem: Option<String>,
     /// What the operator has skipped.
     pub skips: Vec<Skip>,
+    /// The stages that are [`Elsewhere`](crate::Elsewhere) and have no process. The recovery waits for them.
+    pub missing_stages: Vec<&'static str>,
+    /// The most recent death of a process that ran stages.
+    pub lost_process: Option<Failure>,
     /// Why the service has stopped.
     pub failure: Option<Failure>,
 }

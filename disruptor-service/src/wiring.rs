@@ -11,8 +11,10 @@ use crate::config::Config;
 use crate::context::Context;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
+use crate::expansion::Places;
 use crate::failure::{Failure, FailureKind};
 use crate::ports::Ports;
+use crate::processes::Role;
 use crate::slot::Slot;
 use crate::snapshot::Saved;
 use crate::stages::{Effect, Plain, Stateful};
@@ -25,6 +27,7 @@ type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send
 pub struct Recipe<D: Declaration> {
     pub(crate) launch: Box<Launch<D>>,
     inline: Box<MakeInline<D>>,
+    pub(crate) places: Places,
 }
 
 impl<D: Declaration> Recipe<D> {
@@ -32,8 +35,9 @@ impl<D: Declaration> Recipe<D> {
     pub fn new(
         launch: impl Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send + 'static,
         inline: impl Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send + 'static,
+        places: Places,
     ) -> Self {
-        Self { launch: Box::new(launch), inline: Box::new(inline) }
+        Self { launch: Box::new(launch), inline: Box::new(inline), places }
     }
 
     /// Creates the stages for one thread.
@@ -54,6 +58,9 @@ pub struct Wiring<D: Declaration> {
     pub(crate) decisions: Decisions,
     pub(crate) max_output_bytes: usize,
     pub(crate) collector: Option<Setup<D::Reply>>,
+    /// The stages that other processes run.
+    pub(crate) elsewhere: Vec<usize>,
+    pub(crate) role: Role,
 }
 
 impl<D: Declaration> Wiring<D> {
@@ -66,7 +73,14 @@ impl<D: Declaration> Wiring<D> {
         max_output_bytes: usize,
     ) -> Self {
         let new_stages = config.new_stages.clone();
-        Self { ports, first, states, new_stages, decisions, max_output_bytes, collector: None }
+        let (collector, elsewhere, role) = (None, Vec::new(), Role::Alone);
+        Self { ports, first, states, new_stages, decisions, max_output_bytes, collector, elsewhere, role }
+    }
+
+    /// Returns true if some stages run in other processes.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        !matches!(self.role, Role::Alone)
     }
 
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
@@ -77,13 +91,12 @@ impl<D: Declaration> Wiring<D> {
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
         let (name, workers) = (D::STAGES[stage].name, D::STAGES[stage].workers);
-        let port = self.ports.workers.iter().position(|port| (port.stage, port.worker) == (stage, worker));
         let mut stateful = Stateful {
             name,
             state,
             context: Context::new(name, worker, workers, self.max_output_bytes),
             ports: Arc::clone(&self.ports),
-            port: port.expect("the declaration lists this worker"),
+            port: self.ports.worker(stage, worker),
             skips: self.decisions.of_stage(name),
         };
         let Some(states) = &mut self.states else { return Ok(stateful) };

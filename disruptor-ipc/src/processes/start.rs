@@ -39,7 +39,8 @@ where
     check_skipped(topology, options)?;
     let text = declaration::<E>(topology, &layout);
     let found = Segment::open_to_use(options, Kind::Ring)?.map(Ring::of).transpose()?;
-    let goes_on = found.as_ref().map_or(Ok(false), |ring| resumes::<P>(ring, &text, options))?;
+    let resumable = found.as_ref().filter(|_| !options.replace);
+    let goes_on = resumable.map_or(Ok(false), |ring| resumes::<P>(ring, &text, options))?;
     let (segment, old) = match found {
         Some(ring) if goes_on => (ring.into_segment(), None),
         old => {

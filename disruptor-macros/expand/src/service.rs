@@ -27,8 +27,8 @@ pub(super) fn is_field(clause: &StageClause) -> bool {
 
 /// Generates the alias for the type of the running service.
 ///
-/// If the service can't be generated, the alias is an error. rustc then reports nothing about any use of the
-/// service, and shows the error only once, although the expansion repeats it.
+/// If the service can't be generated, the alias is an array whose length is an error. rustc then reports
+/// nothing about any use of the service. It shows the error only once, although the expansion repeats it.
 pub(super) fn alias(
     crate_path: &TokenStream,
     named: &NamedPipeline,
@@ -40,12 +40,12 @@ pub(super) fn alias(
     let head = quote!(#[doc = #doc] #[allow(dead_code)] #visibility type #alias);
     if let Some((place, text)) = report.errors().next() {
         let error = error(place, text);
-        return quote!(#head = #error;);
+        return quote!(#head = [(); #error];);
     }
     let (marker, error) = (marker(named, fields), error(name.span().into(), WRONG_MACRO));
     quote! {
         #crate_path::__private::if_services! {
-            { #head = #crate_path::Service<#marker>; } else { #head = #error; }
+            { #head = #crate_path::Service<#marker>; } else { #head = [(); #error]; }
         }
     }
 }

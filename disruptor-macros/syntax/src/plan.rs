@@ -33,6 +33,9 @@ pub struct ExpansionPlan {
 pub struct ServiceRing {
     /// The stages with handlers, then the collector, then `clear` if the service has that setting.
     pub plan: ExpansionPlan,
+    /// The same stages for several processes. The collector and `clear` have their own threads there, because
+    /// they stay in the process with the log.
+    pub shared: ExpansionPlan,
     /// The index of the collector, which returns the replies. It is also the number of stages with handlers.
     pub collector: usize,
     /// The stages with handlers, each after its upstream stages.

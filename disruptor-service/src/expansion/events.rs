@@ -20,27 +20,6 @@ pub fn default_event<E: DefaultEvent>() -> E {
     E::default()
 }
 
-/// Implemented only for the type itself.
-#[diagnostic::on_unimplemented(message = "the setting says `{Declared}`, and the field's type is `{Self}`")]
-pub trait Is<Declared> {
-    /// Returns the reference.
-    fn same(field: &mut Self) -> &mut Declared;
-}
-
-#[diagnostic::do_not_recommend]
-impl<T> Is<T> for T {
-    #[inline(always)]
-    fn same(field: &mut T) -> &mut T {
-        field
-    }
-}
-
-/// Returns a field whose type must be the declared type. A plain return would also accept a `Box` of that type.
-#[inline(always)]
-pub fn exactly<Field: Is<Declared>, Declared>(field: &mut Field) -> &mut Declared {
-    Field::same(field)
-}
-
 /// Returns the type of a field.
 #[must_use]
 pub fn kind_of<T>(_: &T) -> Kind<T> {

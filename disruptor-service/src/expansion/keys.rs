@@ -66,6 +66,12 @@ bytes! {
     [const N: usize] [u8; N], |key| key;
 }
 
+#[cfg(feature = "processes")]
+bytes! {
+    [const N: usize] disruptor_ipc::Text<N>, |key| key.as_bytes();
+    [const N: usize] disruptor_ipc::Bytes<N>, |key| key;
+}
+
 /// Returns the worker of a key. The multiplication spreads consecutive keys evenly (Fibonacci hashing).
 #[inline(always)]
 pub fn worker_of<K: ShardKey>(key: &K, workers: usize) -> usize {

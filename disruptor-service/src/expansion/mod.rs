@@ -12,13 +12,15 @@ pub use std::result::Result::Ok;
 pub use disruptor_pipeline::HandlerResult;
 
 pub use crate::collector::Collector;
+#[cfg(all(feature = "processes", target_os = "linux"))]
+pub use crate::processes::{NotShareable, Starter};
 pub use crate::slot::{Header, Slot};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
 pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
 pub use crate::{Builder, Context, Declaration, Failure, Keeps, StageInfo, StageKind};
-pub use events::{NotClone, Stale, default_event, exactly, kind_of, read_together, reset_all};
+pub use events::{NotClone, Stale, default_event, kind_of, read_together, reset_all};
 pub use keys::{ShardKey, in_turn, key_function, worker_of};
-pub use placement::{InThreads, InitialState, Starter, collector, effect, plain, state};
+pub use placement::{InitialState, Places, collector, effect, plain, state};
 pub use steps::{
     Run, Shard, ShardConfig, Step, clearing, committing_stage, default_wait, one, shard, stage, step, wired,
     workers,

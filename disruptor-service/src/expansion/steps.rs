@@ -2,6 +2,7 @@
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use disruptor_pipeline::__private::{
     Apply, Barrier, Blocking, Collect, Launch, Memory, PhasedBackoff, Ready, Stage, StageConfig, Wait,
@@ -9,8 +10,10 @@ use disruptor_pipeline::__private::{
 };
 use disruptor_pipeline::HandlerResult;
 
+use crate::declaration::Declaration;
 use crate::failure::Failure;
 use crate::slot::Slot;
+use crate::wiring::Wiring;
 
 /// A stage's handler, and the closure that calls the handler for a slot. The closure's last parameter is true
 /// at the end of the ring's batch.
@@ -68,22 +71,29 @@ pub fn default_wait() -> PhasedBackoff<Blocking> {
     PhasedBackoff::before(Blocking::default()).phases(100, 20)
 }
 
-/// Turns a step into a stage that doesn't see batch boundaries. If the stage fails, later stages therefore
-/// still get every slot before the failure.
+/// Turns a step into a stage whose work is done after each slot. If the stage fails, later stages
+/// therefore still get every slot before the failure.
 ///
 /// # Safety
 /// The step must only read the header, and access the parts of the event that its stage declares.
-pub unsafe fn stage<E: Send, H: Send, C>(
-    step: Step<E, H, C>,
-) -> Stage<impl Apply<Slot<E>, HandlerSlot = Ready<H>>>
+pub unsafe fn stage<D: Declaration, H: Send, C>(
+    wiring: &Wiring<D>,
+    step: Step<D::Event, H, C>,
+) -> Stage<impl Apply<Slot<D::Event>, HandlerSlot = Ready<H>> + use<D, H, C>>
 where
-    C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send,
+    C: FnMut(&mut H, *mut Slot<D::Event>, bool) -> HandlerResult + Send,
 {
-    let Step { handler, mut call, .. } = step;
+    let (Step { handler, mut call, .. }, ports) = (step, Arc::clone(&wiring.ports));
+    let call = move |handler: &mut H, slot, _, end_of_batch: bool| {
+        let handled = call(handler, slot, end_of_batch);
+        // In both cases, later stages are about to get the slots that this stage has handled.
+        if end_of_batch || handled.is_err() {
+            ports.peers.send(&ports)?;
+        }
+        handled
+    };
     // SAFETY: the caller upholds the same contract.
-    unsafe {
-        each(event(), |slot| slot, given(handler), move |handler, slot, _, _| call(handler, slot, false))
-    }
+    unsafe { each(event(), |slot| slot, given(handler), call) }
 }
 
 /// Turns a step into a stage whose work is done only at the end of a batch.

@@ -16,6 +16,7 @@ use crate::error::CallError;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
 use crate::ports::Part;
+use crate::processes::is_death;
 use crate::shared::{RunHandle, Shared, Stop};
 use crate::status::Phase;
 use crate::sync::{duration_nanos, lock, nanos};
@@ -103,11 +104,15 @@ impl<D: Declaration> Run<D> {
         if lock(&ports.last_output).as_ref().is_some_and(Receipt::is_lost) {
             ports.fail(outputs::unavailable("its disk failed"));
         }
-        if let Some(stopped) = self.handle.monitor.failure().filter(|_| ports.failure().is_none()) {
+        let stopped = self.handle.monitor.failure();
+        // A stage in another process reports its failure before it stops the ring.
+        ports.peers.receive(ports);
+        if let Some(stopped) = stopped.filter(|_| ports.failure().is_none()) {
+            let kind = if is_death(&stopped) { FailureKind::Process } else { FailureKind::Effect };
             // The wrappers record all failures except an effect's error and a panic in a hook.
             let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
             let error = effect.and_then(|effect| lock(&effect.error).take()).filter(|_| !stopped.is_panic());
-            let other = || Failure::new(FailureKind::Effect, stopped.cause()).in_stage(stopped.stage());
+            let other = || Failure::new(kind, stopped.cause()).in_stage(stopped.stage());
             ports.fail(error.unwrap_or_else(other));
         }
         ports.failure().is_some()

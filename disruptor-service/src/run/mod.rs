@@ -44,6 +44,14 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
         let decisions = Decisions::load(&streams.log);
         let started = decisions.clone().and_then(|decisions| recover::start(shared, streams, decisions));
         let Err(failure) = started.and_then(|run| run.supervise(&mut backoff)) else { return };
+        if failure.kind == FailureKind::Process {
+            if lock(&shared.commands).stop.is_some() {
+                return;
+            }
+            // The next run waits for a new process, and meanwhile calls wait for that run.
+            shared.update(|current| current.status.lost_process = Some(failure));
+            continue;
+        }
         // A standby may still receive a usable snapshot from the leader.
         let awaits_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
         let retries = failure.kind == FailureKind::Storage || awaits_snapshot && !shared.signals.leads.get();

@@ -1,5 +1,6 @@
 //! What each part of a service's declaration does.
 
+mod editor;
 mod handlers;
 mod names;
 mod shards;

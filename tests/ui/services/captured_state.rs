@@ -23,4 +23,20 @@ disruptor! {
     < journal -> count >
 }
 
-fn main() {}
+disruptor! {
+    pub struct InAField;
+    event: Request;
+    input: raw: u64;
+    reply: result: u64;
+    count(&mut result: u64);
+    < journal -> count >
+}
+
+fn main() {
+    let mut total = 0;
+    let count = move |result: &mut u64| {
+        total += 1;
+        *result = total;
+    };
+    let _ = InAField { count }.service();
+}

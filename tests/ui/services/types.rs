@@ -80,11 +80,5 @@ disruptor! {
 }
 
 fn main() {
-    let mut total = 0;
-    let work = move |raw: &u64, result: &mut u64| {
-        total += *raw;
-        *result = total;
-    };
-    let _ = Given { work }.service();
     let _ = Given { work: 5 }.service();
 }

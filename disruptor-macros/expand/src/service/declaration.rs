@@ -93,11 +93,10 @@ pub(super) fn items(
     })
 }
 
-/// Generates a mutable reference to a field of `__event`. The result has exactly the field's type, because a
-/// reference in a tuple isn't coerced.
+/// Generates a mutable reference to a field of `__event`. rustc reports a wrong type at the field.
 fn field(body: &Body, field: &TokenTree) -> TokenStream {
     let (path, name) = (pick::pattern_path(body), pick::picked_name(0, field.span()));
-    quote_mixed!(let #path { #field: #name, .. } = __event; __service::exactly(#name))
+    quote_mixed!(let #path { #field: #name, .. } = __event; #name)
 }
 
 /// Generates the code that gives every field that a stage writes its initial value. Without that, a stage

@@ -1,13 +1,13 @@
 //! The method `service`, and the recipe from which each recovery builds the pipeline.
 
-use disruptor_syntax::{Body, NamedPipeline, ServiceRing, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline, ServiceRing, clauses};
 use proc_macro2::{Ident, TokenStream};
-use quote::{format_ident, quote, quote_spanned};
+use quote::{quote, quote_spanned};
 
 use super::marker;
-use super::step::{self, Step, function_bound, given, handler_trait};
+use super::step::{self, Step, function_bound, given, handler_trait, returned};
 use crate::named::Field;
-use crate::{call_site_at, local, named, pick, progress_words, value};
+use crate::{call_site_at, local, named, pick, progress_words, stages, value};
 
 /// Generates the method, and the traits for its bounds.
 pub(super) fn items(
@@ -17,7 +17,7 @@ pub(super) fn items(
     fields: &[Field<'_>],
 ) -> Option<TokenStream> {
     let (marker, event) = (marker(named, fields), named::event(body));
-    let (mut variables, mut steps, mut stages) = (vec![], vec![], vec![]);
+    let (mut variables, mut steps, mut stages, mut places) = (vec![], vec![], vec![], vec![]);
     for (id, planned) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let (clause, name) = (clauses(body).get(&planned.name.to_string())?, &planned.name);
         let field = fields.iter().find(|field| *field.name == planned.name);
@@ -26,12 +26,15 @@ pub(super) fn items(
         let thread = value::method("name", clause.options.name.as_ref());
         let core = value::method("core", clause.options.core.as_ref());
         // SAFETY of what is emitted: the step was generated from the list that the topology has checked.
-        let stage = quote_mixed!(|__step| unsafe { __service::stage(__step) } #options);
+        let stage = quote_mixed!(|__step| unsafe { __service::stage(__wiring, __step) } #options);
         stages.push(match workers {
             None => quote!(#name: __service::one(#variable, #stage) #thread #core),
             Some(_) => quote!(#name: __service::shard(#variable, #stage) #thread #core),
         });
-        steps.push(Step { body, clause, planned, id, workers, field }.value());
+        let step = Step { body, clause, planned, id, workers, field };
+        let (has_handler, thread) = (step.has_handler(), first_on_thread(&ring.shared, id));
+        places.push(quote!((#has_handler, #thread)));
+        steps.push(step.value());
         variables.push(variable);
     }
     stages.extend(last_stages(body, ring));
@@ -44,21 +47,45 @@ pub(super) fn items(
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
     let first = quote!(<#marker as __service::Declaration>::event);
+    // Several processes need other threads. These items shadow those of the ring in one process.
+    let (handlers, stage_set) = (stages::handlers(&ring.shared), stages::stages(body, &ring.shared, None));
+    let shared_stages = quote!(#handlers #stage_set);
+    let all: Vec<_> = ring.shared.stages.iter().map(|stage| &stage.name).collect();
+    let starter = quote!(__service::Starter::<#event>(::core::marker::PhantomData));
     // SAFETY of what is emitted: as for any pipeline, the plan has passed the topology's checks.
+    let pipeline = quote_mixed!(unsafe { __disruptor::single(__ring, __stages, __fill, __producer_wait) });
     let code = quote_mixed! {
         let #name { #(#names: #givens),* } = self;
+        __disruptor::if_processes! {
+            {
+                #[allow(unused_imports)]
+                use __service::NotShareable as _;
+                let __is_shareable = __service::Some(#starter.disruptor_is_shareable());
+            } else {
+                let __is_shareable = ::core::option::Option::None;
+            }
+        }
+        let __places = __service::Places { stages: ::std::vec![#(#places),*], is_shareable: __is_shareable };
         let __steps = move |#wiring| __service::wired((#(#steps,)*));
         let __inline_steps = __disruptor::Clone::clone(&__steps);
         let __launch = move |#wiring| {
-            #[allow(unused_imports)]
-            use __service::InThreads as _;
             let (#(#variables,)*) = __steps(__wiring)?;
             let __ring = __disruptor::ring::<_, #size, #count>(__disruptor::event::<__service::Slot<#event>>());
             #shared_wait
             let __stages = DisruptorHandlers { #(#stages),* };
             let (__fill, __producer_wait) = (|| __service::Slot::new(#first()), #producer_wait);
-            let __pipeline = unsafe { __disruptor::single(__ring, __stages, __fill, __producer_wait) };
-            __service::Starter::<#event>::new().disruptor_start(__wiring, __pipeline #(#calls)*)
+            __disruptor::if_processes! {
+                {
+                    if __wiring.is_shared() {
+                        #shared_stages
+                        let __stages = DisruptorHandlers { #(#all: __stages.#all),* };
+                        let __pipeline = #pipeline;
+                        return #starter.disruptor_share(__wiring, __pipeline #(#calls)*);
+                    }
+                } else {}
+            }
+            let __pipeline = #pipeline;
+            __service::Launched::new(__pipeline #(#calls)*.spawn())
         };
         let __inline = move |#wiring| {
             let (#(mut #variables,)*) = __inline_steps(__wiring)?;
@@ -67,7 +94,7 @@ pub(super) fn items(
                 __service::Ok(())
             }))
         };
-        __service::Builder::new(__service::Recipe::new(__launch, __inline))
+        __service::Builder::new(__service::Recipe::new(__launch, __inline, __places))
     };
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {
@@ -115,13 +142,16 @@ fn method(
     }
 }
 
-fn step_variable(id: usize) -> Ident {
-    local(&format!("step{id}"))
+/// Returns the first stage of this stage's thread.
+fn first_on_thread(plan: &ExpansionPlan, mut id: usize) -> usize {
+    while let Some(previous) = plan.stages[id].previous_on_thread {
+        id = previous;
+    }
+    id
 }
 
-/// Returns the type parameter for what the handler in a field returns.
-fn returned(field: &Field<'_>) -> Ident {
-    format_ident!("DisruptorR{}", field.id)
+fn step_variable(id: usize) -> Ident {
+    local(&format!("step{id}"))
 }
 
 /// Returns the bound of a field that holds an initial state.
@@ -163,7 +193,7 @@ fn last_stages(body: &Body, ring: &ServiceRing) -> Option<TokenStream> {
         stages.extend(quote_mixed! {
             , #name: {
                 let __step = __service::clearing::<#event, _>(#clear);
-                unsafe { __service::stage(__step) } #wait.sees_withheld()
+                unsafe { __service::stage(__wiring, __step) } #wait.sees_withheld()
             }
         });
     }

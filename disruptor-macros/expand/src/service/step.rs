@@ -10,6 +10,9 @@ use crate::named::Field;
 use crate::pick::{numbered, pattern_path, picked_name};
 use crate::{call_site_at, hygienic_at, local, named};
 
+/// A name that appears in rustc's error about a replayed closure that changes what it captures.
+const ONLY_EFFECTS: &str = "only_an_effect_may_change_what_it_captures";
+
 /// A stage of the ring that has a handler.
 pub(super) struct Step<'a> {
     pub(super) body: &'a Body,
@@ -31,6 +34,11 @@ pub(super) fn given(field: &Field<'_>) -> Ident {
 /// Returns the trait for the handlers that a field of the struct accepts.
 pub(super) fn handler_trait(field: &Field<'_>) -> Ident {
     format_ident!("DisruptorFunction{}", field.id)
+}
+
+/// Returns the type parameter for what the handler in a field returns.
+pub(super) fn returned(field: &Field<'_>) -> Ident {
+    format_ident!("DisruptorR{}", field.id)
 }
 
 /// Returns the bound of a function that can be the handler in this field. A replayed stage needs `Fn`,
@@ -99,22 +107,16 @@ impl Step<'_> {
         let (handler, call) = self.handler();
         let (wrapper, parameters) = match (&options.state, self.field) {
             (Some(state), Some(field)) => {
-                let (given, state) = (given(field), &state.tokens);
+                let (given, place, state) = (given(field), call_site_at(state.span), &state.tokens);
                 let initial = quote!(__service::InitialState::<#state>::get(&#given));
+                let arguments = quote_mixed!(__wiring, #id, __worker, #initial);
                 (
-                    quote_mixed!(__service::state(__wiring, #id, __worker, #initial)),
+                    quote_spanned!(place=> __service::state::<_, #state>(#arguments)),
                     quote_mixed!(__state, __context),
                 )
             }
-            (_, field) => {
-                let is_here = field.map_or_else(
-                    || quote!(true),
-                    |field| {
-                        let (kind, name) = (&field.kind, handler_trait(field));
-                        let returned = format_ident!("DisruptorR{}", field.id);
-                        quote!(<#kind as #name<#returned>>::IS_HERE)
-                    },
-                );
+            _ => {
+                let is_here = self.has_handler();
                 let commits = self.clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch));
                 let wrapper = match options.effect {
                     Some(_) => quote_mixed!(__service::effect(__wiring, #id, #is_here, #commits)),
@@ -149,6 +151,16 @@ impl Step<'_> {
         }
     }
 
+    /// Generates a `bool` that is false if the stage's field is `Elsewhere`.
+    pub(super) fn has_handler(&self) -> TokenStream {
+        let Some(field) = self.field else { return quote!(true) };
+        let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
+        match &self.clause.options.state {
+            Some(Expr { tokens, .. }) => quote!(<#kind as __service::InitialState<#tokens>>::IS_HERE),
+            None => quote!(<#kind as #name<#returned>>::IS_HERE),
+        }
+    }
+
     /// Generates the handler's value, and the call of `__handler` with the variables of [`Self::arguments`].
     fn handler(&self) -> (TokenStream, TokenStream) {
         let (clause, mut passed) = (self.clause, vec![]);
@@ -169,8 +181,15 @@ impl Step<'_> {
             (Some(handler), _) => {
                 let value =
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
-                let reference = clause.options.effect.map_or_else(|| quote!(&), |_| quote!(&mut));
-                (value, quote_spanned!(place=> (#reference *__handler)(#state #(#passed),*)))
+                // rustc shows the variable's name if a closure changes what it captures.
+                let (name, reference) = match clause.options.effect {
+                    Some(_) => ("__effect", quote!(&mut)),
+                    None => (ONLY_EFFECTS, quote!(&)),
+                };
+                let name = Ident::new(name, place);
+                let call =
+                    quote_spanned!(place=> { let #name = #reference *__handler; #name(#state #(#passed),*) });
+                (value, call)
             }
             (None, Some(field)) if state.is_none() => {
                 let (given, name) = (given(field), handler_trait(field));
@@ -205,7 +224,7 @@ impl Step<'_> {
         // rustc shows the function's name if the closure changes what it captures.
         let (name, function) = match options.effect {
             Some(_) => ("disruptor_check", quote!(FnMut)),
-            None => ("only_an_effect_may_change_what_it_captures", quote!(Fn)),
+            None => (ONLY_EFFECTS, quote!(Fn)),
         };
         let (name, path) = (hygienic_at(name, handler.span), pattern_path(self.body));
         let closure = with_error_type(handler);

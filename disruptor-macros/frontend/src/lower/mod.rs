@@ -121,7 +121,7 @@ pub(crate) fn check(body: &mut Body, lowered: &Lowered, report: &mut Report) -> 
             let mut reported = vec![];
             for finding in &findings {
                 if !lowered.follows(finding, clauses(body), &mut reported) {
-                    lowered.report(finding, report);
+                    lowered.report(finding, is_service, report);
                 }
             }
             return None;
@@ -288,14 +288,16 @@ impl Lowered {
     }
 
     /// Reports a finding at its first location, and a conflict at both of its locations.
-    fn report(&self, finding: &Finding, report: &mut Report) {
+    fn report(&self, finding: &Finding, is_service: bool, report: &mut Report) {
         if let Some((place, help)) = self.misspelt_input(finding) {
             report.error(place, &finding.text, help);
             return;
         }
         let mut places = finding.concerns.iter().filter_map(|concern| self.place(concern));
         let place = places.next().unwrap_or_else(|| Span::call_site().into());
-        report.error(place, &finding.text, &finding.help);
+        // The input of a service is one field, so the advice to list another field doesn't apply.
+        let advice = finding.help.split_once(", or list it in `input`").filter(|_| is_service);
+        report.error(place, &finding.text, advice.map_or(&*finding.help, |(first, _)| first));
         if finding.code == Code::Conflict
             && let Some(other) = places.next()
         {

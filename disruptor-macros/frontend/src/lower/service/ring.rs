@@ -27,11 +27,13 @@ pub(super) fn plan(body: &Body, declared: &Lowered, plan: &Plan, report: &mut Re
         added.push(add(&mut ring, name, &all, Access::write(Target::Event)));
     }
     let whole = checked(&ring, report).filter(|_| report.is_empty())?;
+    let shared = ring.expansion_plan(&whole, &threads, clauses(body));
     for stage in &added {
         place(*stage, &ring, &whole, &mut threads);
     }
     Some(ServiceRing {
         plan: ring.expansion_plan(&whole, &threads, clauses(body)),
+        shared,
         collector: added[0].index(),
         order: indices(of_handlers.order()),
     })

@@ -1,0 +1,128 @@
+//! Before each run, the main process waits until every stage has a process.
+
+use std::io::{self, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::link::{Link, lost};
+use super::message::{self, Down, Hello, Start};
+use super::socket::Listener;
+use crate::declaration::Declaration;
+use crate::failure::{Failure, FailureKind};
+use crate::shared::Shared;
+use crate::sync::lock;
+use crate::wiring::Wiring;
+
+/// How often a waiting supervisor checks whether the service has been told to stop.
+pub(super) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long the main process waits for the first message of a connection, or for room in a socket.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the main process waits for stage processes before it prints a warning.
+const WARNING_DELAY: Duration = Duration::from_secs(3);
+
+/// The part that this process has in a run.
+#[derive(Default)]
+pub(crate) enum Role {
+    /// All stages run in this process.
+    #[default]
+    Alone,
+    /// The main process, which creates the ring.
+    Main { ring: String, links: Vec<Arc<Link>>, is_stopping: Box<dyn Fn() -> bool> },
+    /// A stage process, which attaches to the ring.
+    Stages { ring: String },
+}
+
+/// Waits for processes that run all the stages that this process doesn't run.
+pub(crate) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
+    let Some(directory) = shared.config.directory.as_deref().filter(|_| !wiring.elsewhere.is_empty()) else {
+        return Ok(());
+    };
+    let unusable = |error| Failure::storage(format!("cannot listen in {}: {error}", directory.display()));
+    let is_stopping = {
+        let shared = Arc::clone(shared);
+        move || lock(&shared.commands).stop.is_some()
+    };
+    let listener = Listener::bind(directory).map_err(unusable)?;
+    let ring = listener.ring_name().map_err(unusable)?;
+    let (mut missing, mut links) = (wiring.elsewhere.clone(), Vec::new());
+    let mut warn_at = Some(Instant::now() + WARNING_DELAY);
+    let gathered = loop {
+        let names: Vec<_> = missing.iter().map(|stage| D::STAGES[*stage].name).collect();
+        if lock(&shared.current).status.missing_stages != names {
+            shared.update(|current| current.status.missing_stages.clone_from(&names));
+        }
+        if missing.is_empty() {
+            break Ok(());
+        }
+        if is_stopping() {
+            break Err(stopping());
+        }
+        if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+            warn::<D>(&names, directory);
+        }
+        match listener.accept(STOP_POLL_INTERVAL) {
+            // A process that isn't admitted sees the connection close, and tries again.
+            Ok(stream) => links.extend(stream.and_then(|it| admit::<D>(it, shared, &mut missing).ok()?)),
+            Err(error) => break Err(unusable(error)),
+        }
+    };
+    shared.update(|current| current.status.missing_stages.clear());
+    wiring.role = Role::Main { ring, links, is_stopping: Box::new(is_stopping) };
+    gathered
+}
+
+pub(super) fn stopping() -> Failure {
+    Failure::new(FailureKind::Process, "the service was stopped before all stages had started")
+}
+
+fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
+    // A closed stderr is no reason to panic.
+    let _ = writeln!(
+        io::stderr(),
+        "the service `{}` is waiting for a process that runs `{}`: start a program that calls \
+         `run_stages({directory:?})`",
+        D::NAME,
+        stages.join("`, `"),
+    );
+}
+
+/// Gives a new process those of the `missing` stages that it can run.
+fn admit<D: Declaration>(
+    stream: UnixStream,
+    shared: &Shared<D>,
+    missing: &mut Vec<usize>,
+) -> io::Result<Option<Arc<Link>>> {
+    stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
+    stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
+    let (hello, _) = message::read::<Hello>(&stream)?;
+    let build = message::build::<D>(shared.config.version);
+    if hello.build != build {
+        return message::write(&stream, &Down::Refused { build }, &[]).map(|()| None);
+    }
+    let stages: Vec<_> = missing.extract_if(.., |stage| hello.stages.contains(stage)).collect();
+    let names: Vec<_> = stages.iter().map(|stage| D::STAGES[*stage].name).collect();
+    Ok((!stages.is_empty()).then(|| Arc::new(Link::new(stream, stages, names.join("`, `")))))
+}
+
+/// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
+pub(super) fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
+    let is_its = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    for saved in wiring.states.iter().flatten().filter(|saved| is_its(&saved.stage)) {
+        link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes).map_err(|it| lost(link, &it))?;
+    }
+    let start = Start {
+        ring: ring.to_owned(),
+        stages: link.stages.clone(),
+        first: wiring.first,
+        has_snapshot: wiring.states.is_some(),
+        new_stages: wiring.new_stages.clone(),
+        decisions: wiring.decisions.clone(),
+        max_output_bytes: wiring.max_output_bytes,
+        status: super::link::status(&wiring.ports),
+    };
+    link.send(&Down::Start(start), &[]).map_err(|error| lost(link, &error))
+}

@@ -1,0 +1,215 @@
+//! The main process's end of the connection to a stage process.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{self, Read};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+
+use super::message::{self, Down, QueryError, Status, Up};
+use super::socket::is_readable;
+use crate::failure::{Failure, FailureKind};
+use crate::ports::{Flag, Part, Ports};
+use crate::sync::lock;
+
+/// How often a replica that isn't live sends the positions of the effects, if they have changed.
+const STATUS_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Takes a query's outcome, and its encoded result.
+pub(super) type Complete = Box<dyn FnOnce(Result<Sequence, QueryError>, &[u8]) + Send>;
+
+/// A query that a stage process hasn't answered yet.
+pub(super) struct Asked {
+    pub(super) send_marker: Box<dyn Fn() + Send>,
+    pub(super) complete: Complete,
+}
+
+pub(crate) struct Link {
+    /// The stages that the process runs.
+    pub(super) stages: Vec<usize>,
+    /// The names of those stages, for messages.
+    names: String,
+    stream: UnixStream,
+    /// Held while a frame is written.
+    writing: Mutex<()>,
+    /// Held from a read until its messages are in the ports. A thread that finds the socket empty under this
+    /// lock therefore knows that the ports have everything that was sent.
+    inbox: Mutex<Inbox>,
+    /// The next id and the open queries, or `None` once the link is closed.
+    queries: Mutex<Option<(u64, HashMap<u64, Asked>)>>,
+    pub(super) is_ready: Flag,
+    /// True once a message couldn't be sent.
+    is_broken: Flag,
+}
+
+#[derive(Default)]
+struct Inbox {
+    /// The start of a frame that hasn't arrived completely.
+    bytes: Vec<u8>,
+    /// The chunks of each worker's state that have arrived.
+    states: HashMap<usize, Vec<u8>>,
+}
+
+/// Returns the failure of a run that has lost a process.
+pub(super) fn lost(link: &Link, reason: &dyn Display) -> Failure {
+    Failure::new(FailureKind::Process, format!("the process that runs `{}` is gone ({reason})", link.names))
+}
+
+pub(super) fn status(ports: &Ports) -> Status {
+    Status {
+        leads: ports.signals.leads.get(),
+        is_live: ports.is_live.get(),
+        is_stopping: ports.is_stopping.get(),
+        effects: ports.effects.iter().map(|it| (it.next(), it.is_unknown_to_leader.get())).collect(),
+    }
+}
+
+impl Link {
+    pub(super) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
+        let (writing, inbox, queries) =
+            (Mutex::default(), Mutex::default(), Mutex::new(Some(Default::default())));
+        Self {
+            stages,
+            names,
+            stream,
+            writing,
+            inbox,
+            queries,
+            is_ready: Flag::default(),
+            is_broken: Flag::default(),
+        }
+    }
+
+    /// Sends a message. After an error the frame may be incomplete, so the connection is closed.
+    pub(super) fn send(&self, message: &Down, payload: &[u8]) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        message::write(&self.stream, message, payload).inspect_err(|_| {
+            self.is_broken.set(true);
+            drop(self.stream.shutdown(Shutdown::Both));
+        })
+    }
+
+    /// Sends a query. If the link closes first, `asked` is dropped.
+    pub(super) fn ask(&self, worker: usize, name: &str, query: &[u8], asked: Asked) {
+        let id = lock(&self.queries).as_mut().map(|(id, open)| {
+            *id += 1;
+            open.insert(*id, asked);
+            *id
+        });
+        // After an error, the link's thread ends the run.
+        if let Some(id) = id {
+            drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
+        }
+    }
+
+    /// The link's thread. It returns when either process closes the connection.
+    pub(super) fn run(&self, ports: &Ports) {
+        let mut sent = Status::default();
+        loop {
+            // The status of a live replica only changes when the run ends.
+            if !sent.is_live
+                && let now = status(ports)
+                && now != sent
+            {
+                drop(self.send(&Down::Status(now.clone()), &[]));
+                sent = now;
+            }
+            is_readable(&self.stream, (!sent.is_live).then_some(STATUS_INTERVAL));
+            let mut inbox = lock(&self.inbox);
+            // Another thread may have taken the bytes. A socket that is readable without bytes is closed.
+            let is_readable = is_readable(&self.stream, Some(Duration::ZERO));
+            match self.read(&mut inbox, ports) {
+                Ok(0) if is_readable => return self.fail(ports, &"its connection was closed"),
+                Ok(_) => {}
+                Err(error) => return self.fail(ports, &error),
+            }
+        }
+    }
+
+    /// Adds everything to the ports that has arrived, without waiting for more.
+    pub(super) fn receive(&self, ports: &Ports) {
+        match self.read(&mut lock(&self.inbox), ports) {
+            Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),
+            Ok(_) => {}
+            Err(error) => self.fail(ports, &error),
+        }
+    }
+
+    fn fail(&self, ports: &Ports, reason: &dyn Display) {
+        if !ports.is_stopping.get() {
+            ports.fail(lost(self, reason));
+        }
+    }
+
+    /// Closes the connection, which makes the stage process drop its stages. Open queries fail.
+    pub(super) fn close(&self) {
+        drop(self.stream.shutdown(Shutdown::Both));
+        let queries = lock(&self.queries).take();
+        drop(queries);
+    }
+
+    /// Handles the bytes that are in the socket, and returns their number.
+    fn read(&self, Inbox { bytes, states }: &mut Inbox, ports: &Ports) -> io::Result<usize> {
+        let (start, available) = (bytes.len(), rustix::io::ioctl_fionread(&self.stream)? as usize);
+        bytes.resize(start + available, 0);
+        (&self.stream).read_exact(&mut bytes[start..]).inspect_err(|_| bytes.truncate(start))?;
+        let (mut rest, mut handled) = (&bytes[..], Ok(available));
+        while let Some((message, payload)) = message::take(&mut rest) {
+            match serde_json::from_slice(message) {
+                Ok(message) => self.handle(message, payload, states, ports),
+                Err(error) => handled = Err(error.into()),
+            }
+        }
+        let used = bytes.len() - rest.len();
+        bytes.drain(..used);
+        handled
+    }
+
+    fn handle(&self, message: Up, payload: &[u8], states: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
+        match message {
+            Up::Ready => {
+                self.is_ready.set(true);
+                ports.signals.supervisor.wake();
+            }
+            Up::Failed(failure) => ports.fail(failure),
+            Up::Outputs { worker } => lock(&ports.workers[worker].outputs).extend_from_slice(payload),
+            Up::Timers { worker, due, count } => ports.set_timers(worker, due, count),
+            Up::Position { effect, next } => {
+                let port = &ports.effects[effect];
+                // A standby gets the position from the leader, and must not write it.
+                if next > port.next() {
+                    port.advance(next);
+                    if let Some(position) = port.position.as_ref().filter(|_| ports.signals.leads.get()) {
+                        position.write().unwrap_or_else(|error| ports.fail(Failure::storage(error)));
+                    }
+                }
+            }
+            Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
+            Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
+            Up::State { worker, pause, error } => {
+                let bytes = states.remove(&worker).unwrap_or_default();
+                ports.contribute(Part::State {
+                    worker,
+                    frozen: Box::new(|| error.map_or(Ok(bytes), Err)),
+                    pause,
+                });
+            }
+            Up::Effect => ports.contribute(Part::Effect),
+            Up::NeedsMarker { id } => {
+                if let Some(asked) = lock(&self.queries).as_ref().and_then(|(_, open)| open.get(&id)) {
+                    (asked.send_marker)();
+                }
+            }
+            Up::Answer { id, outcome } => {
+                let asked = lock(&self.queries).as_mut().and_then(|(_, open)| open.remove(&id));
+                if let Some(asked) = asked {
+                    (asked.complete)(outcome, payload);
+                }
+            }
+        }
+    }
+}

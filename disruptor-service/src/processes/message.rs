@@ -1,0 +1,184 @@
+//! The messages between the main process and a stage process.
+//!
+//! A frame has two lengths of 8 bytes each, a message in JSON, and a payload. Nothing here is stored.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use disruptor_journal::Sequence;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::decisions::Decisions;
+use crate::declaration::Declaration;
+use crate::failure::{Failure, FailureKind};
+use crate::fields::Fields;
+
+/// Changes whenever a message or the header of a slot changes.
+const PROTOCOL: u32 = 1;
+
+const LENGTHS_BYTES: usize = 16;
+
+/// The first message of a stage process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Hello {
+    /// See [`build`].
+    pub(super) build: String,
+    /// The stages that the process can run.
+    pub(super) stages: Vec<usize>,
+}
+
+/// Describes what all processes must agree on. `disruptor-ipc` compares the graph and the event's layout.
+pub(super) fn build<D: Declaration>(version: u32) -> String {
+    let stages: Vec<_> = D::STAGES.iter().map(|stage| format!("{} ({:?})", stage.name, stage.kind)).collect();
+    format!("`{}` version {version} with the stages {} (protocol {PROTOCOL})", D::NAME, stages.join(", "))
+}
+
+/// A message from the main process.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Down {
+    /// The stage process has another build than this one.
+    Refused {
+        build: String,
+    },
+    /// The payload is a worker's part of the snapshot.
+    Saved {
+        stage: String,
+    },
+    /// The ring exists, and all parts of the snapshot have been sent.
+    Start(Start),
+    Status(Status),
+    /// The payload is an encoded query.
+    Ask {
+        id: u64,
+        worker: usize,
+        name: String,
+    },
+}
+
+/// What a stage process needs to create its stages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Start {
+    pub(super) ring: String,
+    pub(super) stages: Vec<usize>,
+    pub(super) first: Sequence,
+    pub(super) has_snapshot: bool,
+    pub(super) new_stages: Vec<String>,
+    pub(super) decisions: Decisions,
+    pub(super) max_output_bytes: usize,
+    pub(super) status: Status,
+}
+
+/// What effects need to know about the main process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Status {
+    pub(super) leads: bool,
+    pub(super) is_live: bool,
+    pub(super) is_stopping: bool,
+    /// For each effect: its position, and whether the leader's build lacks the effect.
+    pub(super) effects: Vec<(Sequence, bool)>,
+}
+
+/// A message from a stage process. `worker` and `effect` are indices in the [`Ports`](crate::ports::Ports).
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Up {
+    /// The stages have loaded their states, and wait for slots.
+    Ready,
+    Failed(#[serde(with = "FailureFields")] Failure),
+    /// The payload has encoded outputs.
+    Outputs {
+        worker: usize,
+    },
+    Timers {
+        worker: usize,
+        due: u64,
+        count: usize,
+    },
+    Position {
+        effect: usize,
+        next: Sequence,
+    },
+    EffectError {
+        effect: usize,
+        #[serde(with = "FailureFields")]
+        failure: Failure,
+    },
+    /// The payload continues the worker's part of the snapshot.
+    StateChunk {
+        worker: usize,
+    },
+    /// The worker's part of the snapshot is complete, or can't be saved.
+    State {
+        worker: usize,
+        pause: Duration,
+        error: Option<String>,
+    },
+    /// An effect has handled every call before the snapshot.
+    Effect,
+    /// A query is queued, and runs when the next marker arrives.
+    NeedsMarker {
+        id: u64,
+    },
+    /// The payload is the query's encoded result.
+    Answer {
+        id: u64,
+        outcome: Result<Sequence, QueryError>,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum QueryError {
+    Invalid(String),
+    Panicked(String),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Failure")]
+struct FailureFields {
+    kind: FailureKind,
+    stage: Option<String>,
+    sequence: Option<Sequence>,
+    reason: String,
+}
+
+/// Appends a frame.
+pub(super) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
+    let start = into.len();
+    into.extend([0; 8]);
+    into.extend((payload.len() as u64).to_le_bytes());
+    serde_json::to_writer(&mut *into, message).expect("a message has no map and no float");
+    let length = (into.len() - start - LENGTHS_BYTES) as u64;
+    into[start..start + 8].copy_from_slice(&length.to_le_bytes());
+    into.extend_from_slice(payload);
+}
+
+/// Writes a frame.
+pub(super) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
+    let mut frame = Vec::new();
+    put(&mut frame, message, payload);
+    to.write_all(&frame)
+}
+
+/// Reads a frame, and blocks until it is complete.
+pub(super) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
+    // A wrong length must not allocate memory, so the buffer only grows as the bytes arrive.
+    let mut take = |length: u64| {
+        let mut bytes = Vec::new();
+        let is_whole = from.by_ref().take(length).read_to_end(&mut bytes)? as u64 == length;
+        if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
+    };
+    let lengths = take(LENGTHS_BYTES as u64)?;
+    let mut lengths = Fields(&lengths);
+    let message = take(lengths.u64().unwrap_or(0))?;
+    let payload = take(lengths.u64().unwrap_or(0))?;
+    Ok((serde_json::from_slice(&message)?, payload))
+}
+
+/// Takes the JSON and the payload of the first frame, if the frame is complete.
+pub(super) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut fields = Fields(bytes);
+    let (message, payload) = (usize::try_from(fields.u64()?).ok()?, usize::try_from(fields.u64()?).ok()?);
+    let frame = (fields.take(message)?, fields.take(payload)?);
+    *bytes = fields.0;
+    Some(frame)
+}

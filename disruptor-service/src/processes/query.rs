@@ -1,0 +1,203 @@
+//! Queries that are values. Unlike a closure, a value can be sent to the process that has the state.
+
+use std::any::type_name;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::link::Asked;
+use super::message::{QueryError, Up};
+use crate::builder::Builder;
+use crate::declaration::{Declaration, Keeps};
+use crate::error::CallError;
+use crate::pending::{Answer, Pending, promise};
+use crate::ports::Ports;
+use crate::request::{Request, combine};
+use crate::service::Service;
+use crate::state::State;
+use crate::sync::{catch, lock};
+
+/// A query that works whichever process has the state. Send it with [`Service::ask`], and register it in the
+/// state's process with [`Builder::answers`].
+///
+/// Queries and their results travel as JSON. Processes identify a query by the name of its type, without the
+/// module.
+pub trait Query: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The state that the query reads.
+    type State: State;
+    /// The result.
+    type Output: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Reads the state, on the stage's thread. Calls wait while the query runs, so keep it short.
+    fn run(&self, state: &Self::State) -> Self::Output;
+}
+
+/// Returns the name of a type without modules, which differ between two programs that include the same file.
+fn name<Q>() -> String {
+    let paths = type_name::<Q>().split_inclusive(['<', ',', '(', '[', '&']);
+    paths.filter_map(|path| path.rsplit("::").next()).collect()
+}
+
+/// Decodes a query, runs it, and encodes its result.
+type Run = fn(&dyn std::any::Any, &[u8]) -> Result<Vec<u8>, QueryError>;
+
+fn run<Q: Query>(state: &dyn std::any::Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
+    let differs = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
+    let state = state.downcast_ref().ok_or_else(|| differs(&"it reads another state"))?;
+    let query: Q = serde_json::from_slice(query).map_err(|error| differs(&error))?;
+    let encoded = catch(|| serde_json::to_vec(&query.run(state))).map_err(QueryError::Panicked)?;
+    encoded.map_err(|error| QueryError::Invalid(format!("the result can't be encoded as JSON: {error}")))
+}
+
+fn differs<Q>(error: &dyn fmt::Display) -> String {
+    format!("the two processes don't agree on the query `{}`: {error}", name::<Q>())
+}
+
+/// The queries that a stage process answers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Queries(Vec<(String, Run)>);
+
+impl Queries {
+    /// Queues a query for a worker, which runs it at the next marker.
+    pub(super) fn queue(&self, ports: &Arc<Ports>, (id, worker): (u64, usize), name: &str, query: &[u8]) {
+        let send = |ports: &Ports, message, payload: &[u8]| {
+            ports.peers.uplink.get().inspect(|uplink| uplink.send(ports, &message, payload));
+        };
+        let Some(&(_, run)) = self.0.iter().find(|(known, _)| known == name) else {
+            let reason =
+                format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
+            return send(ports, Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
+        };
+        // The ports own the query, so a strong reference would leak them.
+        let (weak, query) = (Arc::downgrade(ports), query.to_vec());
+        lock(&ports.workers[worker].queries).push(Box::new(move |state, sequence| {
+            let Some(ports) = weak.upgrade() else { return };
+            match run(state, &query) {
+                Ok(result) => send(&ports, Up::Answer { id, outcome: Ok(sequence) }, &result),
+                Err(error) => send(&ports, Up::Answer { id, outcome: Err(error) }, &[]),
+            }
+        }));
+        send(ports, Up::NeedsMarker { id }, &[]);
+    }
+}
+
+impl<D: Declaration> Builder<D> {
+    /// Lets this process answer a [`Query`] while it [runs stages](Self::run_stages) for another process.
+    ///
+    /// # Panics
+    /// Panics if a query with the same name has already been registered.
+    pub fn answers<Q: Query>(mut self) -> Self {
+        let (queries, name) = (&mut self.config.queries.0, name::<Q>());
+        assert!(
+            queries.iter().all(|(known, _)| *known != name),
+            "two queries are named `{name}`: rename one"
+        );
+        queries.push((name, run::<Q>));
+        self
+    }
+}
+
+/// Queries of a state that may be in another process. These methods need the feature `processes`.
+impl<D: Declaration> Service<D> {
+    /// Runs a query in the process that has the state: see [`Request::ask`].
+    pub fn ask<Q: Query, const STAGE: usize>(&self, query: Q) -> Result<Answer<Q::Output>, CallError>
+    where
+        D: Keeps<Q::State, STAGE>,
+    {
+        self.request().ask(query)
+    }
+}
+
+/// Queries of a state that may be in another process. These methods need the feature `processes`.
+impl<D: Declaration> Request<'_, D> {
+    /// Runs a query in the process that has the state, with the same guarantees as [`query`](Self::query).
+    pub fn ask<Q: Query, const STAGE: usize>(self, query: Q) -> Result<Answer<Q::Output>, CallError>
+    where
+        D: Keeps<Q::State, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `ask_workers`") };
+        let query = Arc::new(query);
+        self.retry(|deadline| self.try_ask((STAGE, 0), &query, deadline))?.wait()
+    }
+
+    /// Like [`ask`](Self::ask), for a task on any executor.
+    pub async fn ask_async<Q: Query, const STAGE: usize>(
+        self,
+        query: Q,
+    ) -> Result<Answer<Q::Output>, CallError>
+    where
+        D: Keeps<Q::State, STAGE>,
+    {
+        const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `ask_workers`") };
+        let query = Arc::new(query);
+        self.retry_async(|deadline| self.try_ask((STAGE, 0), &query, deadline)).await?.await
+    }
+
+    /// Like [`ask`](Self::ask), for every worker of a shard: see [`query_workers`](Self::query_workers).
+    pub fn ask_workers<Q: Query, const STAGE: usize>(
+        self,
+        query: Q,
+    ) -> Result<Answer<Vec<Q::Output>>, CallError>
+    where
+        D: Keeps<Q::State, STAGE>,
+    {
+        let (query, workers) = (Arc::new(query), 0..D::STAGES[STAGE].workers);
+        let pending: Vec<_> = self.retry(|deadline| {
+            workers.clone().map(|worker| self.try_ask((STAGE, worker), &query, deadline)).collect()
+        })?;
+        pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
+    }
+
+    fn try_ask<Q: Query>(
+        &self,
+        (stage, worker): (usize, usize),
+        query: &Arc<Q>,
+        deadline: Option<Instant>,
+    ) -> Result<Pending<Q::Output>, CallError> {
+        let (run, query) = (self.queried_run()?, Arc::clone(query));
+        let links = run.ports.peers.links();
+        let Some(link) = links.iter().find(|link| link.stages.contains(&stage)).cloned() else {
+            return self.try_query(
+                (stage, worker),
+                &mut Some(move |state: &Q::State| query.run(state)),
+                deadline,
+            );
+        };
+        let invalid = |reason| CallError::Invalid { reason };
+        let encoded = serde_json::to_vec(&*query);
+        let encoded =
+            encoded.map_err(|error| invalid(format!("the query can't be encoded as JSON: {error}")))?;
+        let (promise, pending) = promise(deadline);
+        let complete = Box::new(move |outcome, result: &[u8]| {
+            promise.complete(match outcome {
+                Ok(sequence) => serde_json::from_slice(result)
+                    .map(|value| Answer::new(sequence, value))
+                    .map_err(|error| invalid(differs::<Q>(&error))),
+                Err(QueryError::Invalid(reason)) => Err(invalid(reason)),
+                Err(QueryError::Panicked(reason)) => Err(CallError::QueryPanicked { reason }),
+            });
+        });
+        let port = run.ports.worker(stage, worker);
+        link.ask(
+            port,
+            &name::<Q>(),
+            &encoded,
+            Asked { send_marker: Box::new(move || run.send_marker()), complete },
+        );
+        Ok(pending)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_has_no_modules() {
+        assert_eq!(name::<Queries>(), "Queries");
+        assert_eq!(name::<Vec<(String, Queries)>>(), "Vec<(String,Queries)>");
+    }
+}

@@ -1,0 +1,176 @@
+//! Starts a service's pipeline on a ring in shared memory.
+
+use std::marker::PhantomData;
+use std::mem::offset_of;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use disruptor_ipc::{OnDeath, Options, Processes, Shape, Shareable};
+use disruptor_pipeline::__private::{Pipeline, RingMemory, Single, StageSet, Wait};
+use disruptor_pipeline::producers::Producer;
+use disruptor_pipeline::{Batch, Topology};
+
+use super::gather::{self, Role, STOP_POLL_INTERVAL};
+use super::link::{Link, status};
+use super::message::Down;
+use crate::declaration::Declaration;
+use crate::failure::{Failure, FailureKind};
+use crate::slot::{Header, Slot};
+use crate::wiring::{Feed, Launched, Wiring};
+
+// SAFETY: the header consists of numbers, and everything else is left to the event.
+unsafe impl<E: Shareable> Shareable for Slot<E> {
+    fn takes_any_bits(field: Option<&str>) -> bool {
+        E::takes_any_bits(field)
+    }
+
+    fn describe(shape: &mut Shape, name: &str, at: usize) {
+        shape.add::<Header>("service", "header", at);
+        E::describe(shape, name, at + offset_of!(Self, event));
+    }
+
+    unsafe fn is_valid(place: *const Self) -> bool {
+        // SAFETY: the caller upholds the same contract for the whole slot.
+        unsafe { E::is_valid(&raw const (*place).event) }
+    }
+}
+
+/// The memory of a service's ring.
+type MemoryOf<E, const N: usize, const COUNT: usize> = RingMemory<Slot<E>, Single, N, COUNT>;
+
+/// Starts the pipeline of a service whose events have the type `E`. If `E` isn't [`Shareable`], rustc finds the
+/// methods of [`NotShareable`] instead of the inherent methods.
+pub struct Starter<E>(pub PhantomData<E>);
+
+/// The methods of a [`Starter`] for events that processes can't share.
+pub trait NotShareable: Sized {
+    /// Returns false.
+    fn disruptor_is_shareable(self) -> bool {
+        false
+    }
+
+    /// Never called, because such a service refuses to start with a stage that is `Elsewhere`.
+    fn disruptor_share<D: Declaration, P>(self, _: &mut Wiring<D>, _: P) -> Result<Launched<D>, Failure> {
+        unreachable!("the event isn't `Shareable`")
+    }
+}
+
+impl<E> NotShareable for Starter<E> {}
+
+impl<E: Shareable> Starter<E> {
+    /// Returns true.
+    #[must_use]
+    pub fn disruptor_is_shareable(self) -> bool {
+        true
+    }
+
+    /// Creates the ring or attaches to it, and starts the stages of this process.
+    pub fn disruptor_share<D, S, I, W, const N: usize, const COUNT: usize>(
+        self,
+        wiring: &mut Wiring<D>,
+        pipeline: Pipeline<S, I, Slot<E>, Single, W, N, COUNT>,
+    ) -> Result<Launched<D>, Failure>
+    where
+        D: Declaration<Event = E>,
+        S: StageSet<MemoryOf<E, N, COUNT>, W, Pollers = ()> + 'static,
+        I: FnMut() -> Slot<E>,
+        W: Wait,
+        Producer<(MemoryOf<E, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
+    {
+        match std::mem::take(&mut wiring.role) {
+            Role::Alone => Launched::new(pipeline.spawn()),
+            Role::Main { ring, links, is_stopping } => {
+                let options = options(&ring, wiring, pipeline.topology()).replace();
+                let launched = Launched::new(Ok(pipeline.create(options).map_err(Failure::storage)?))?;
+                connect(launched, wiring, &ring, links, &is_stopping)
+            }
+            Role::Stages { ring } => {
+                let options = options(&ring, wiring, pipeline.topology());
+                let running = pipeline.attach(options).map_err(not_attached)?;
+                let monitor = running.monitor();
+                let join = Box::new(move |timeout| drop(running.halt_within(timeout)));
+                Ok(Launched { feed: Box::new(NoProducer), monitor, join })
+            }
+        }
+    }
+}
+
+/// Selects the stages of this process, and makes every death end the run.
+fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
+    // The ring's stages begin with those of the declaration. The others run with the collector.
+    let is_here = |stage: usize| match stage < D::STAGES.len() {
+        true => !wiring.elsewhere.contains(&stage),
+        false => !wiring.ports.peers.has_main_process(),
+    };
+    let names = topology.stages.iter().map(|stage| stage.name);
+    let here = names.clone().enumerate().filter(|(stage, _)| is_here(*stage)).map(|(_, name)| name);
+    let options = Options::new(ring).stages(here).on_producer_death(OnDeath::End);
+    names.fold(options, |options, name| options.on_death(name, OnDeath::End))
+}
+
+/// Describes why a stage process can't attach. The kind `Version` makes that process give up.
+fn not_attached(error: disruptor_ipc::Error) -> Failure {
+    use disruptor_ipc::Error::{Differs, Ended, NoRing, NotARing, OtherUser, Owned};
+    let kind = match error {
+        Differs { .. } | NotARing { .. } | OtherUser { .. } => FailureKind::Version,
+        Ended { .. } | Owned { .. } => FailureKind::Process,
+        NoRing { .. } => {
+            return Failure::storage(format!("{error}; all processes of a service must share `/dev/shm`"));
+        }
+        _ => FailureKind::Storage,
+    };
+    Failure::new(kind, error)
+}
+
+/// Starts the stage processes on the new ring, and waits until they are ready.
+fn connect<D: Declaration>(
+    Launched { feed, monitor, join }: Launched<D>,
+    wiring: &Wiring<D>,
+    ring: &str,
+    links: Vec<Arc<Link>>,
+    is_stopping: &dyn Fn() -> bool,
+) -> Result<Launched<D>, Failure> {
+    let ports = Arc::clone(&wiring.ports);
+    let (links, mut threads) = (ports.peers.links.get_or_init(|| links), Vec::new());
+    for link in links {
+        let started = gather::start(link, ring, wiring).and_then(|()| {
+            let (link, ports) = (Arc::clone(link), Arc::clone(&ports));
+            let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
+            thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
+        });
+        started.map_or_else(|failure| ports.fail(failure), |thread| threads.push(thread));
+    }
+    let failure = loop {
+        match ports.failure().or_else(|| is_stopping().then(gather::stopping)) {
+            None if links.iter().any(|link| !link.is_ready.get()) => {
+                ports.signals.supervisor.wait(STOP_POLL_INTERVAL)
+            }
+            failure => break failure,
+        }
+    };
+    let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
+        let links = ports.peers.links();
+        ports.is_stopping.set(true);
+        // An effect that is waiting for the leader must give up, or the ring can't drain.
+        links.iter().for_each(|link| drop(link.send(&Down::Status(status(&ports)), &[])));
+        join(timeout);
+        ports.peers.receive(&ports);
+        links.iter().for_each(|link| link.close());
+        // A thread that panicked has already printed its message.
+        threads.into_iter().for_each(|thread| drop(thread.join()));
+    });
+    let Some(failure) = failure else { return Ok(Launched { feed, monitor, join }) };
+    // No slot has been published, and a stage without a process would never end.
+    join(Duration::ZERO);
+    Err(failure)
+}
+
+/// A stage process publishes nothing.
+struct NoProducer;
+
+impl<E> Feed<E> for NoProducer {
+    fn publish(&mut self, _: usize, _: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool {
+        false
+    }
+}

@@ -1,0 +1,197 @@
+//! A stage process: joins each run of the main process, with fresh clones of its handlers.
+
+use std::io::{self, BufReader};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+use std::time::Duration;
+
+use super::gather::Role;
+use super::message::{self, Down, Hello, Start, Status, Up};
+use super::socket::connect;
+use super::uplink::Uplink;
+use crate::builder::Builder;
+use crate::declaration::{Declaration, StageKind};
+use crate::error::Error;
+use crate::failure::{Failure, FailureKind};
+use crate::ports::{EffectPort, Part, Ports};
+use crate::snapshot::Saved;
+use crate::sync::catch;
+use crate::wiring::Wiring;
+
+/// How often a stage process tries to reach a main process that needs its stages.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// How long the stages get to finish their batches when a run ends.
+const HALT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The size of the pieces in which a state is sent. The stages can send their outputs between two pieces.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Stages in other processes. These methods need the feature `processes`, and Linux.
+impl<D: Declaration> Builder<D> {
+    /// Runs only these stages in this process. Other processes must run the remaining stages, as if their
+    /// handlers were [`Elsewhere`](crate::Elsewhere). Use this for a stage whose handler is in the declaration,
+    /// or to let one program take any role.
+    pub fn stages<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
+        self.config.only_stages = Some(names.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Sets the existing directory that the stage processes pass to [`run_stages`](Self::run_stages). The
+    /// default is the directory that you pass to [`start`](Self::start). A service that a server hosts has no
+    /// default. Each service needs its own directory.
+    pub fn socket_directory(mut self, directory: impl AsRef<Path>) -> Self {
+        self.config.directory = Some(directory.as_ref().to_owned());
+        self
+    }
+
+    /// Runs stages for the service that another process [starts](Self::start) in this directory. This process
+    /// takes each stage for which it has a handler, unless the stage already has a process.
+    ///
+    /// The method waits for that process, and joins each of its recoveries. It returns only with an error. To
+    /// stop the stages, end this process in any way: the log and the snapshots are in the other process.
+    ///
+    /// # Errors
+    /// Returns [`Error::Rejected`] if this process has no stage to run, if it may not use the directory, or if
+    /// the other process has another declaration or [version](Self::version).
+    pub fn run_stages(self, directory: impl AsRef<Path>) -> Result<(), Error> {
+        let (directory, rejected) = (directory.as_ref(), |reason| Error::Rejected { reason });
+        self.recipe.places.require_shareable().map_err(rejected)?;
+        let elsewhere = self.recipe.places.elsewhere(D::STAGES, &self.config).map_err(rejected)?;
+        let stages: Vec<_> = (0..D::STAGES.len()).filter(|stage| !elsewhere.contains(stage)).collect();
+        if stages.is_empty() {
+            return Err(rejected(
+                "this process has no stage to run: pass a handler instead of `Elsewhere`".into(),
+            ));
+        }
+        let hello = Hello { build: message::build::<D>(self.config.version), stages };
+        loop {
+            match connect(directory) {
+                Ok(stream) => self.join(&stream, &hello).map_err(rejected)?,
+                Err(error) if is_temporary(&error) => {}
+                Err(error) => {
+                    return Err(rejected(format!("cannot connect to {}: {error}", directory.display())));
+                }
+            }
+            thread::sleep(CONNECT_INTERVAL);
+        }
+    }
+
+    /// Offers the stages to the main process, and runs those that it needs until the connection closes.
+    fn join(&self, stream: &UnixStream, hello: &Hello) -> Result<(), String> {
+        let (mut reader, mut states) = (BufReader::new(stream), Vec::new());
+        // After an error, the next read fails too.
+        drop(message::write(stream, hello, &[]));
+        loop {
+            match message::read(&mut reader) {
+                Ok((Down::Saved { stage }, bytes)) => states.push(Saved { stage, bytes }),
+                Ok((Down::Start(start), _)) => return self.run(reader, start, states),
+                Ok((Down::Refused { build }, _)) => {
+                    let own = &hello.build;
+                    return Err(format!(
+                        "the service runs {build}, but this process has {own}: use one build"
+                    ));
+                }
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    fn run(
+        &self,
+        mut reader: BufReader<&UnixStream>,
+        start: Start,
+        states: Vec<Saved>,
+    ) -> Result<(), String> {
+        let (stream, (sender, parts)) = (*reader.get_ref(), channel());
+        let effects = (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect);
+        let effects = effects.map(|stage| EffectPort::new(stage, None)).collect();
+        let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
+        let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
+        let uplink = ports.peers.uplink.get_or_init(|| Uplink::new(writer, &ports));
+        apply(&start.status, &ports);
+        let mut wiring = Wiring {
+            ports: Arc::clone(&ports),
+            first: start.first,
+            states: start.has_snapshot.then_some(states),
+            new_stages: start.new_stages,
+            decisions: start.decisions,
+            max_output_bytes: start.max_output_bytes,
+            collector: None,
+            elsewhere: (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect(),
+            role: Role::Stages { ring: start.ring },
+        };
+        let launched = catch(|| (self.recipe.launch)(&mut wiring));
+        drop(wiring);
+        let launched =
+            match launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}"))) {
+                Ok(Ok(launched)) => launched,
+                Ok(Err(failure)) if failure.kind == FailureKind::Version => return Err(failure.reason),
+                Ok(Err(failure)) | Err(failure) => {
+                    uplink.send(&ports, &Up::Failed(failure), &[]);
+                    return Ok(());
+                }
+            };
+        thread::scope(|scope| {
+            let thread = thread::Builder::new().name(format!("{}/snapshots", D::NAME));
+            let ports = &ports;
+            match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports)) {
+                Ok(_) => uplink.send(ports, &Up::Ready, &[]),
+                Err(error) => uplink.send(ports, &Up::Failed(Failure::storage(error)), &[]),
+            }
+            while let Ok((message, payload)) = message::read(&mut reader) {
+                match message {
+                    Down::Status(status) => apply(&status, ports),
+                    Down::Ask { id, worker, name } => {
+                        self.config.queries.queue(ports, (id, worker), &name, &payload)
+                    }
+                    Down::Refused { .. } | Down::Saved { .. } | Down::Start(_) => break,
+                }
+            }
+            ports.is_stopping.set(true);
+            drop(stream.shutdown(Shutdown::Both));
+            (launched.join)(HALT_TIMEOUT);
+            ports.contribute(Part::End);
+        });
+        Ok(())
+    }
+}
+
+/// Returns true if the main process isn't running, or doesn't need any stage at the moment.
+fn is_temporary(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, NotFound};
+    matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | Interrupted)
+}
+
+fn apply(status: &Status, ports: &Ports) {
+    for (port, (next, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
+        port.advance(*next);
+        port.is_unknown_to_leader.set(*is_unknown_to_leader);
+    }
+    ports.signals.leads.set(status.leads);
+    ports.is_live.set(status.is_live);
+    if status.is_stopping {
+        ports.is_stopping.set(true);
+    }
+}
+
+/// Saves the frozen states off the stages' threads, and sends them to the main process.
+fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports) {
+    for part in parts {
+        match part {
+            Part::State { worker, frozen, pause } => {
+                let saved = frozen();
+                for chunk in saved.iter().flat_map(|bytes| bytes.chunks(CHUNK_BYTES)) {
+                    uplink.send(ports, &Up::StateChunk { worker }, chunk);
+                }
+                uplink.send(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
+            }
+            Part::Effect => uplink.send(ports, &Up::Effect, &[]),
+            _ => return,
+        }
+    }
+}

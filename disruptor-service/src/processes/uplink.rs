@@ -1,0 +1,84 @@
+//! A stage process's end of the connection to the main process.
+
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::Mutex;
+
+use disruptor_journal::Sequence;
+use disruptor_pipeline::{Fatal, HandlerResult};
+
+use super::message::{Up, put};
+use crate::ports::Ports;
+use crate::sync::lock;
+use crate::timers::NEVER;
+
+pub(super) struct Uplink(Mutex<Writer>);
+
+/// The connection, and what the main process has been told.
+struct Writer {
+    stream: UnixStream,
+    frames: Vec<u8>,
+    /// For each worker: the first due time, and the number of timers.
+    timers: Vec<(u64, usize)>,
+    /// For each effect: its position.
+    positions: Vec<Sequence>,
+}
+
+impl Uplink {
+    pub(super) fn new(stream: UnixStream, ports: &Ports) -> Self {
+        let (timers, positions) = (vec![(NEVER, 0); ports.workers.len()], vec![0; ports.effects.len()]);
+        Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
+    }
+
+    /// Sends what the stages have added to the ports. After an error the stage must stop, because its slots
+    /// would otherwise reach the collector without their outputs.
+    #[inline(never)]
+    pub(super) fn send_changes(&self, ports: &Ports) -> HandlerResult {
+        let mut writer = lock(&self.0);
+        writer.put_changes(ports);
+        writer.flush().map_err(|error| Fatal::new(error).into())
+    }
+
+    /// Sends the changes of the ports, and then this message.
+    pub(super) fn send(&self, ports: &Ports, message: &Up, payload: &[u8]) {
+        let mut writer = lock(&self.0);
+        writer.put_changes(ports);
+        put(&mut writer.frames, message, payload);
+        // An error means that the connection is closed. The thread that reads from it then ends the run.
+        drop(writer.flush());
+    }
+}
+
+impl Writer {
+    fn put_changes(&mut self, ports: &Ports) {
+        for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
+            let mut outputs = lock(&port.outputs);
+            if !outputs.is_empty() {
+                put(&mut self.frames, &Up::Outputs { worker }, &outputs);
+                outputs.clear();
+            }
+            let (due, count) = port.timers();
+            if std::mem::replace(sent, (due, count)) != (due, count) {
+                put(&mut self.frames, &Up::Timers { worker, due, count }, &[]);
+            }
+        }
+        for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
+            let next = port.next();
+            if std::mem::replace(sent, next) != next {
+                put(&mut self.frames, &Up::Position { effect, next }, &[]);
+            }
+            if let Some(failure) = lock(&port.error).take() {
+                put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
+            }
+        }
+        // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
+        if let Some(failure) = ports.failure() {
+            put(&mut self.frames, &Up::Failed(failure), &[]);
+        }
+    }
+
+    /// Keeps the frames after an error, so that every later call fails too.
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.write_all(&self.frames).map(|()| self.frames.clear())
+    }
+}

@@ -1,0 +1,150 @@
+//! The service under test, and its model.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use disruptor_ipc::{Shareable, Text};
+use disruptor_service::{BoxError, Builder, Context, Query, State, disruptor};
+use serde::{Deserialize, Serialize};
+
+pub const ACCOUNTS: u64 = 8;
+
+/// An amount that makes `book` panic.
+pub const POISON: u64 = 666_666;
+
+/// An amount that makes `notify` fail.
+pub const UNSENDABLE: u64 = 777_777;
+
+#[derive(Default, Shareable)]
+pub struct Deposit {
+    raw: Text<32>,
+    account: u64,
+    amount: u64,
+    balance: u64,
+}
+
+disruptor! {
+    pub struct Bank;
+    event: Deposit;
+    input: raw: Text<32>;
+    reply: balance: u64;
+    ring: 64;
+    clear: |deposit| deposit.amount = 0;
+    parse(&raw, &mut account, &mut amount) = |raw, account, amount| {
+        let (first, second) = raw.split_once(' ').ok_or("no space")?;
+        (*account, *amount) = (first.parse()?, second.parse()?);
+        Ok(())
+    };
+    book(&account, &amount, &mut balance, context) { state: Ledger, shard: &account };
+    count(&amount) { state: Count } = |count, _| count.0 += 1;
+    notify(&amount: u64, sequence) { effect };
+    < journal -> parse -> [book; 2] -> count -> notify >
+}
+
+/// Each deposit emits `booked AMOUNT`, and sets a timer that emits `settled AMOUNT`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Ledger {
+    balances: [u64; ACCOUNTS as usize],
+}
+
+impl Ledger {
+    fn book(&mut self, account: &u64, amount: &u64, balance: &mut u64, context: &mut Context) {
+        self.balances[*account as usize] += amount;
+        assert!(*amount != POISON, "poison");
+        *balance = self.balances[*account as usize];
+        context.emit(&format!("booked {amount}"));
+        context.set_timer_after(*amount, Duration::from_millis(30));
+    }
+}
+
+impl State for Ledger {
+    /// The padding makes the state larger than a socket's buffer.
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend([b' '; 300_000]);
+        Ok(serde_json::to_writer(into, self)?)
+    }
+
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        *self = serde_json::from_slice(&bytes[300_000..])?;
+        Ok(())
+    }
+
+    fn on_timer(&mut self, amount: u64, context: &mut Context) {
+        context.emit(&format!("settled {amount}"));
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct Count(pub u64);
+
+impl State for Count {
+    fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
+        into.extend(self.0.to_le_bytes());
+        Ok(())
+    }
+
+    fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        self.0 = u64::from_le_bytes(bytes.try_into()?);
+        Ok(())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Balance(pub u64);
+
+impl Query for Balance {
+    type State = Ledger;
+    type Output = u64;
+
+    fn run(&self, ledger: &Ledger) -> u64 {
+        ledger.balances[self.0 as usize]
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Calls;
+
+impl Query for Calls {
+    type State = Count;
+    type Output = u64;
+
+    fn run(&self, count: &Count) -> u64 {
+        count.0
+    }
+}
+
+/// Returns the service with all handlers. The effect appends each amount to the file `notified`.
+pub fn bank(directory: &Path) -> Builder<Bank<(), (), ()>> {
+    let file = Arc::new(File::options().create(true).append(true).open(directory.join("notified")).unwrap());
+    let notify = move |amount: &u64, _: i64| -> Result<(), BoxError> {
+        if *amount == UNSENDABLE {
+            return Err("no route".into());
+        }
+        Ok((&*file).write_all(format!("{amount}\n").as_bytes())?)
+    };
+    let bank = Bank { book: Ledger::default(), count: Count(0), notify };
+    bank.service().answers::<Balance>().answers::<Calls>().timeout(Duration::from_secs(120))
+}
+
+/// Returns the amounts that the effect has seen, in order.
+pub fn notified(directory: &Path) -> Vec<u64> {
+    let text = std::fs::read_to_string(directory.join("notified")).unwrap_or_default();
+    text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')?.parse().ok()).collect()
+}
+
+pub fn deposit(account: u64, amount: u64) -> Text<32> {
+    Text::new(&format!("{account} {amount}")).unwrap()
+}
+
+/// Returns the outputs that are in the stream.
+pub fn outputs(service: &BankService) -> Vec<String> {
+    let (mut consumer, mut outputs) =
+        (service.outputs().unwrap().consumer(disruptor_service::Start::At(0)), Vec::new());
+    while let Some(event) = consumer.try_next().unwrap() {
+        outputs.push(String::from_utf8(event.payload().to_vec()).unwrap());
+    }
+    outputs
+}

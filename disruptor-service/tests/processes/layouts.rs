@@ -1,0 +1,233 @@
+//! Starts, stops, queries and failures of a service in several processes.
+
+use std::path::Path;
+
+use disruptor_ipc::Shareable;
+use disruptor_service::{
+    CallError, Elsewhere, Error, FailureKind, Options, Phase, Query, disruptor, first_output,
+};
+use serde::{Deserialize, Serialize};
+use testkit::until;
+
+use super::bank::{
+    Balance, Bank, BankService, Calls, Count, POISON, UNSENDABLE, bank, deposit, notified, outputs,
+};
+use super::process::Process;
+
+/// Starts the main process, with `parse` as its only stage.
+fn spawn(directory: &Path) -> BankService {
+    let bank = Bank { book: Elsewhere, count: Elsewhere, notify: Elsewhere };
+    bank.service().spawn(directory.join("bank")).unwrap()
+}
+
+fn until_phase(service: &BankService, phase: Phase) {
+    until("the service changes its phase", || service.status().phase == phase);
+}
+
+#[test]
+fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
+    let directory = tempfile::tempdir().unwrap();
+    // The address of a socket is much shorter than this path.
+    let directory = &directory.path().join("long".repeat(40));
+    std::fs::create_dir(directory).unwrap();
+    let (_first, service) = (Process::stages(directory, "book count"), spawn(directory));
+    until("one stage is missing", || service.status().missing_stages == ["notify"]);
+    let second = Process::stages(directory, "notify");
+    assert_eq!(service.call(&deposit(1, 5)).unwrap().value, 5);
+
+    drop(second);
+    until("the death is noticed", || service.status().missing_stages == ["notify"]);
+    let status = service.status();
+    assert_eq!((status.phase, status.lost_process.unwrap().kind), (Phase::Recovering, FailureKind::Process));
+    service.stop().unwrap();
+    assert!(!directory.join("bank/stages.socket").exists());
+}
+
+#[test]
+fn a_spare_process_takes_over() {
+    let directory = tempfile::tempdir().unwrap();
+    let (first, service) = (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    assert_eq!(service.call(&deposit(1, 5)).unwrap().value, 5);
+    let _spare = Process::stages(directory.path(), "book count notify");
+    assert_eq!(service.call(&deposit(1, 6)).unwrap().value, 11);
+    drop(first);
+    until("the death is noticed", || service.status().lost_process.is_some());
+    assert_eq!(service.call(&deposit(1, 7)).unwrap().value, 18);
+}
+
+#[test]
+fn stages_move_between_processes_without_a_repeated_effect_or_output() {
+    let directory = tempfile::tempdir().unwrap();
+    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let _stages = Process::stages(directory, "parse book count notify");
+    let layouts: [&[&str]; 4] = [&[], &["parse", "book", "count", "notify"], &["book"], &["notify", "count"]];
+    for (calls, stages) in (1..).zip(layouts) {
+        let service = bank(directory).stages(stages.iter().copied()).start(&data).unwrap();
+        assert_eq!(service.status().snapshot.is_some(), calls > 1);
+        assert_eq!(service.call(&deposit(3, calls)).unwrap().value, (1..=calls).sum::<u64>());
+        assert_eq!(service.ask(Calls).unwrap().value, calls);
+        until("the timer has fired", || outputs(&service).len() as u64 == 2 * calls);
+        service.stop().unwrap();
+    }
+    assert_eq!(notified(directory), [1, 2, 3, 4]);
+}
+
+#[derive(Serialize, Deserialize)]
+struct Unknown;
+
+impl Query for Unknown {
+    type State = Count;
+    type Output = ();
+
+    fn run(&self, _: &Count) {}
+}
+
+#[test]
+fn queries_of_a_remote_state_are_values() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_stages, service) =
+        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    for calls in 1..=20 {
+        let sequence = service.call(&deposit(1, calls)).unwrap().sequence;
+        let answer = service.ask(Calls).unwrap();
+        assert!(answer.value == calls && answer.sequence >= sequence, "{answer:?}");
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert_eq!(runtime.block_on(service.request().ask_async(Calls)).unwrap().value, 20);
+
+    let closure = service.query(|count: &Count| count.0).unwrap_err().to_string();
+    assert!(closure.contains("`count`") && closure.contains("use `ask`"), "{closure}");
+    let unknown = service.ask(Unknown).unwrap_err().to_string();
+    assert!(unknown.contains("`.answers::<Unknown>()`"), "{unknown}");
+    assert!(matches!(service.request().ask_workers(Balance(99)), Err(CallError::QueryPanicked { .. })));
+    assert_eq!(service.request().ask_workers(Balance(1)).unwrap().value.iter().sum::<u64>(), 210);
+}
+
+#[test]
+fn a_remote_failure_names_its_sequence_and_can_be_skipped() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_stages, service) =
+        (Process::stages(directory.path(), "book count notify"), spawn(directory.path()));
+    for (amount, kind, stage) in
+        [(POISON, FailureKind::Input, "book"), (UNSENDABLE, FailureKind::Effect, "notify")]
+    {
+        let first = service.send_batch(&[deposit(1, 1), deposit(1, amount)]).unwrap();
+        until_phase(&service, Phase::Failed);
+        drop(first);
+        let failure = service.status().failure.unwrap();
+        assert_eq!((failure.kind, failure.stage.as_deref()), (kind, Some(stage)), "{failure}");
+        service.skip(failure.sequence.unwrap()).unwrap();
+    }
+    assert_eq!(service.call(&deposit(1, 3)).unwrap().value, UNSENDABLE + 5);
+    until("the effect has seen the last call", || notified(directory.path()).last() == Some(&3));
+    assert_eq!(service.status().lost_process, None);
+}
+
+#[test]
+fn a_remote_effect_waits_until_its_replica_leads() {
+    let directory = tempfile::tempdir().unwrap();
+    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    // The effect's failure leaves a call in the log that the effect hasn't handled.
+    let failing =
+        Bank { book: super::bank::Ledger::default(), count: Count(0), notify: |_: &u64, _: i64| Err("down") };
+    let service = failing.service().start(&data).unwrap();
+    drop(service.call(&deposit(1, 9)));
+    until_phase(&service, Phase::Failed);
+    drop(service);
+
+    let _stages = Process::stages(directory, "notify");
+    let standby = bank(directory).stages(["parse", "book", "count"]).socket_directory(&data).detached();
+    let log = Options::new().open(data.join("log")).unwrap();
+    let outputs =
+        Options::new().first_sequence(first_output(&log).unwrap()).open(data.join("outputs")).unwrap();
+    standby.attach(log, outputs).unwrap();
+    until_phase(&standby, Phase::Standby);
+    assert_eq!((standby.ask(Calls).unwrap().value, notified(directory)), (1, vec![]));
+    standby.lead();
+    until("the effect runs", || notified(directory) == [9]);
+}
+
+#[derive(Default, Shareable)]
+struct Number {
+    raw: u64,
+    result: u64,
+}
+
+#[derive(Default)]
+struct Boxed {
+    raw: u64,
+    result: u64,
+    _pointer: Box<u64>,
+}
+
+macro_rules! fused {
+    ($name:ident, $event:ident) => {
+        disruptor! {
+            struct $name;
+            event: $event;
+            input: raw: u64;
+            reply: result: u64;
+            name: "fused";
+            copy(&raw, &mut result) = |raw, result| *result = *raw;
+            add(&mut result) { state: Count } = |count, result| {
+                count.0 += *result;
+                *result = count.0;
+            };
+            < journal -> copy + add >
+        }
+    };
+}
+
+fused!(Fused, Number);
+fused!(Unshareable, Boxed);
+
+#[test]
+fn fused_stages_move_together_and_the_replies_stay() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_owned();
+    // A thread has its own mapping of the ring, so it can stand in for a process.
+    std::thread::spawn(move || Fused { add: Count(10) }.service().run_stages(path));
+    let service = Fused { add: Elsewhere }.service().start(&directory).unwrap();
+    assert_eq!(service.call_batch(&[1, 2]).unwrap().value, [11, 13]);
+}
+
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Error>, part: &str) {
+    assert!(matches!(&result, Err(Error::Rejected { reason }) if reason.contains(part)), "{result:?}");
+}
+
+#[test]
+fn a_wrong_layout_is_rejected_with_the_fix() {
+    let directory = tempfile::tempdir().unwrap();
+    let here = || Fused { add: Count(0) }.service();
+    assert_rejected(
+        Unshareable { add: Elsewhere }.service().start(&directory),
+        "derive `disruptor_ipc::Shareable`",
+    );
+    assert_rejected(Unshareable { add: Count(0) }.service().run_stages(&directory), "Shareable");
+    assert_rejected(
+        here().stages(["ad"]).start(&directory),
+        "there is no stage `ad`: the stages are `copy`, `add`",
+    );
+    assert_rejected(here().stages(["add"]).start(&directory), "`add` shares a thread with `copy`");
+    assert_rejected(Fused { add: Elsewhere }.service().run_stages(&directory), "no stage to run");
+}
+
+#[derive(Default, Shareable)]
+struct Wider {
+    raw: u64,
+    result: u64,
+    _more: u64,
+}
+
+fused!(OtherEvent, Wider);
+
+#[test]
+fn a_process_of_another_build_gives_up_and_the_service_keeps_waiting() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Fused { add: Elsewhere }.service().spawn(&directory).unwrap();
+    assert_rejected(Fused { add: Count(0) }.service().version(2).run_stages(&directory), "version 2");
+    assert_rejected(OtherEvent { add: Count(0) }.service().run_stages(&directory), "Wider");
+    until("the stages are missing", || service.status().missing_stages == ["copy", "add"]);
+    service.stop().unwrap();
+}

@@ -1,0 +1,51 @@
+//! Starts this test program in a role.
+
+use std::env;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use super::bank::bank;
+
+/// A process that is killed when the value is dropped.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Runs the test with this name, which finds its directory and its stages in the environment.
+    pub fn start(test: &str, directory: &Path, stages: &str) -> Self {
+        let mut command = Command::new(env::current_exe().unwrap());
+        command
+            .args([test, "--exact", "--nocapture"])
+            .env("BANK_DIRECTORY", directory)
+            .env("BANK_STAGES", stages);
+        Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap())
+    }
+
+    /// Starts a stage process.
+    pub fn stages(directory: &Path, stages: &str) -> Self {
+        Self::start("process::stage_process", directory, stages)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.0.kill());
+        drop(self.0.wait());
+    }
+}
+
+/// Returns the directory and the stages of a process that a test has started. Such a process exits when the
+/// test's process does.
+pub fn role() -> Option<(std::path::PathBuf, Vec<String>)> {
+    let (directory, stages) = (env::var_os("BANK_DIRECTORY")?, env::var("BANK_STAGES").ok()?);
+    std::thread::spawn(|| {
+        drop(std::io::stdin().read_line(&mut String::new()));
+        std::process::exit(1);
+    });
+    Some((directory.into(), stages.split_whitespace().map(str::to_owned).collect()))
+}
+
+#[test]
+fn stage_process() {
+    let Some((directory, stages)) = role() else { return };
+    bank(&directory).stages(stages).run_stages(directory.join("bank")).unwrap();
+}
