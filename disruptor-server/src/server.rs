@@ -123,6 +123,9 @@ impl Server {
         builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
         kinds.idle.clone_from(&builder.kinds.idle);
         check_service_directories(&builder)?;
+        if config.server.cluster.is_some() {
+            kinds.services.set_clustered();
+        }
         memory::set_limit(kinds.memory(), config.options.memory);
         let address = builder.address.clone().or_else(|| config.server.bind.clone());
         let address = address.unwrap_or_else(|| ADDRESS.to_owned());

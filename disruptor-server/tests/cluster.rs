@@ -2,6 +2,7 @@
 //! -p disruptor-server --test cluster -- --include-ignored`.
 
 mod client;
+mod replicated;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,19 +1,24 @@
 //! The server's side of a replicated pipeline.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use disruptor_api::Definition;
-use disruptor_cluster::replication::Host;
+use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 
 use super::describe;
 use crate::pipelines::Pipelines;
+use crate::services::{LogState, ServiceHost, outputs_name};
 use crate::util::log;
 
 /// Serves a replicated stream as a pipeline. The pipeline's stages run while this server is the leader.
 pub(super) struct Program {
     pub(super) pipelines: Arc<Pipelines>,
     pub(super) definition: Definition,
+    /// The service whose log the stream is, if this program has that service.
+    pub(super) service: Option<Arc<ServiceHost>>,
+    pub(super) leads: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
@@ -29,13 +34,24 @@ impl Host for Program {
         self.problem = self.pipelines.host(&self.definition, self.id, stream).err().map(|it| describe(&it));
     }
 
+    fn restored(&mut self) {
+        self.service.iter().for_each(|service| service.advance_log(LogState::Restoring, LogState::Restored));
+    }
+
     fn lead(&mut self) {
+        self.leads = true;
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
             hosted.pipeline.resume();
         }
     }
 
     fn release(&mut self) {
+        self.leads = false;
+        if let Some(outputs) =
+            self.service.as_ref().and_then(|it| self.pipelines.get(&outputs_name(&it.name)))
+        {
+            outputs.pipeline.stop(Duration::ZERO);
+        }
         // Keep the earlier problem, so that clients still see why the pipeline is unavailable.
         if self.problem.is_none() {
             self.pipelines.release(&self.definition.name);
@@ -44,6 +60,14 @@ impl Host for Program {
 
     fn problem(&self) -> Option<String> {
         self.problem.clone()
+    }
+
+    fn readiness(&self) -> Readiness {
+        match (&self.service, &self.definition.service) {
+            (Some(service), _) => service.readiness(self.leads),
+            (None, Some(name)) => Readiness::Barred(format!("its program doesn't have the service `{name}`")),
+            (None, None) => Readiness::Ready,
+        }
     }
 
     fn expects_events(&self) -> bool {

@@ -6,15 +6,18 @@
 //! | `reconcile`, `step` | keeps the list in NATS and this server alike |
 //! | `disk` | what the server keeps of that list |
 //! | `host` | a replicated stream as a pipeline |
+//! | `service`, `outputs` | a replica of a service, and the stages that read its outputs |
 //! | `relay` | events for pipelines that other servers lead |
 //! | `balance` | spreads the leaders |
 
 mod balance;
 mod disk;
 mod host;
+mod outputs;
 mod reconcile;
 mod relay;
 mod requests;
+mod service;
 mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +36,7 @@ use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::{lock, log};
 use balance::{Balancer, Steadiness};
 use disk::{Record, Tombstones};
+use service::Keeper;
 
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -145,6 +149,10 @@ impl Cluster {
             balancer.turn(cluster);
             thread::sleep(INTERVAL);
         })?;
+        for host in cluster.pipelines.kinds().services.all() {
+            let mut keeper = Keeper::new(Arc::clone(host));
+            cluster.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
+        }
         let alone_until =
             Instant::now() + if settings.seeds.is_empty() { Duration::ZERO } else { JOIN_TIMEOUT };
         cluster.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until, &mut checked))?;
@@ -252,6 +260,11 @@ impl Cluster {
         lock(&self.replicas).contains_key(name)
     }
 
+    /// Whether this program has a service with this name.
+    pub(crate) fn has_service(&self, name: &str) -> bool {
+        self.pipelines.kinds().services.get(name).is_some()
+    }
+
     /// Returns the state of each replicated pipeline, as this server sees it.
     pub(crate) fn statuses(&self) -> BTreeMap<String, Status> {
         let status =
@@ -293,6 +306,7 @@ impl Cluster {
             replica.record.is_promoted = true;
         }
         self.register();
+        let service = self.pipelines.kinds().services.get(name).cloned();
         let (start, mut asked) = (Instant::now(), None::<Instant>);
         let result = loop {
             // Repeat the request, because the node discards it when it reopens its replica.
@@ -300,7 +314,9 @@ impl Cluster {
                 asked = Some(Instant::now());
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
             }
-            let result = self.status(name).unwrap_or_default().promoted(limit);
+            let mut status = self.status(name).unwrap_or_default();
+            status.problem = status.problem.or_else(|| service.as_ref()?.readiness(false).reason());
+            let result = status.promoted(limit);
             let is_final = !lock(&self.replicas).get(name)?.steadiness.was_offered();
             if result.is_ok() && is_final || start.elapsed() >= limit {
                 break result;

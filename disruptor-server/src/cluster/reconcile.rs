@@ -222,6 +222,11 @@ impl Cluster {
         };
         let pipelines = Arc::clone(&self.pipelines);
         let program = Program {
+            service: definition
+                .service
+                .as_ref()
+                .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+            leads: false,
             pipelines,
             definition,
             id: listing.id,
@@ -313,10 +318,21 @@ impl Cluster {
         let (wanted, mut result) = (std::mem::take(&mut lock(&self.state).wanted), Ok(()));
         for definition in wanted {
             let name = &definition.name;
-            let _one_at_a_time = self.pipelines.lock_changes();
-            if self.has_local(name) {
+            let one_at_a_time = self.pipelines.lock_changes();
+            let declared = if !self.has_local(name) {
+                self.declare(&definition).map(drop)
+            } else if let Some(local) = self.pipelines.get(name).filter(|_| definition.service.is_some()) {
+                // If the log stayed local, the other servers would start a second service with an empty state.
+                drop(one_at_a_time);
+                let mut replicated = local.pipeline.spec().clone();
+                replicated.consistency = definition.consistency;
+                drop(local);
+                self.change(&replicated, HANDOVER_TIMEOUT).map(drop)
+            } else {
                 log(format_args!("pipeline `{name}` stays local: `disruptor pipeline apply` changes that"));
-            } else if let Err(refusal) = self.declare(&definition) {
+                Ok(())
+            };
+            if let Err(refusal) = declared {
                 let text = format!("pipeline `{name}`: {}", describe(&refusal.problems()));
                 result = result.and(Err(Refusal::Later(Problem::new(text))));
                 lock(&self.state).wanted.push(definition);

@@ -14,6 +14,7 @@ use utoipa::IntoParams;
 
 use super::manage::blocking;
 use super::problem::{Failure, OtherResponses, json};
+use super::service::check_resend;
 use super::{Count, Path, Payload, Query, Shared, find, find_led, wait_for_notes};
 use crate::letters::{ALL_STAGES, Known, Settlement, dead_letters, scope};
 use crate::lines::{Frame, Writer};
@@ -185,6 +186,7 @@ pub(super) async fn resend(
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
     let hosted = find_led(&app, &pipeline)?;
+    check_resend(&app, &hosted)?;
     let publish = move || {
         let answer = |sequence, duplicate| build!(Published { sequence, events: 1, duplicate });
         let named = Named::find(&hosted, number)?;

@@ -92,7 +92,16 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     if reads && !is_letter {
         return None;
     }
-    Some(match Leader::find(app, name, headers).await.transpose()? {
+    let owner = match rest {
+        // Every replica of a service answers queries, and restarts by itself.
+        "query" | "service/restart" => return None,
+        // If every replica has diverged, there is no leader until an operator chooses one.
+        "service/accept-divergence" if !app.cluster.as_ref()?.is_available(name) => return None,
+        // The stages of a service's outputs run on the service's leader.
+        "start" | "stop" => app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone()),
+        _ => None,
+    };
+    Some(match Leader::find(app, owner.as_deref().unwrap_or(name), headers).await.transpose()? {
         Err(_) if reads => return None,
         Err(failure) => Detour::Respond(failure.into_response()),
         Ok(leader) if leader.cluster.redirects() && !is_letter => {

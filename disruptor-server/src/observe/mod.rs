@@ -32,6 +32,7 @@ use disruptor_runtime::Monitor;
 
 use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
+use crate::services::outputs_name;
 use crate::util::lock;
 use alerts::{Alerts, Observed};
 use disk::DiskUse;
@@ -193,6 +194,9 @@ fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
             observed.warnings.push((Some(name.clone()), text));
         }
         if status.role != Role::Leader {
+            if cluster.has_service(&name) {
+                observed.standbys.insert(outputs_name(&name));
+            }
             observed.standbys.insert(name);
         }
     }

@@ -359,7 +359,12 @@ impl Pipeline {
             Some(_) => api::PipelineState::Unavailable,
             // If the stages never ran on this server, either the server is a standby or the stages were
             // stopped earlier.
-            None if self.stages.is_stopped().unwrap_or_else(|| self.is_stop_saved()) => {
+            None if self
+                .stages
+                .is_stopped()
+                .filter(|_| self.runs_stages())
+                .unwrap_or_else(|| self.is_stop_saved()) =>
+            {
                 api::PipelineState::Stopped
             }
             None => api::PipelineState::Running,
@@ -408,9 +413,14 @@ impl Pipeline {
         let _switch = lock(&self.switch);
         self.link.iter().for_each(Link::lead);
         self.inputs.start(&self.stream);
-        if !self.is_stop_saved() {
+        if self.runs_stages() && !self.is_stop_saved() {
             self.stages.start(&self.stream);
         }
+    }
+
+    /// Returns false for a service's outputs while another server leads the service.
+    pub(crate) fn runs_stages(&self) -> bool {
+        self.link.as_ref().is_none_or(Link::runs_stages)
     }
 
     /// Starts the stages on an operator's request. The choice persists across restarts and failovers.

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use disruptor_api::Definition;
-use disruptor_engine::{Options, Stream};
+use disruptor_engine::{Options, Sequence, Stream};
 
+use super::replica::ReplicaState;
 use super::{Backend, is_log, outputs_name};
 use crate::util::{lock, log};
 
@@ -16,33 +17,52 @@ pub(crate) struct ServiceHost {
     pub(crate) backend: Arc<dyn Backend>,
     /// Held while the service is attached, promoted or detached, so that these steps happen in order.
     streams: Mutex<Streams>,
+    pub(crate) replica: ReplicaState,
     /// The last failure that was written to the server's log.
     pub(super) logged: Mutex<String>,
 }
 
-/// The service is attached exactly while both streams are present.
+/// The service is attached exactly while both streams are present, and the log is usable.
 #[derive(Debug, Default)]
 struct Streams {
     log: Option<Stream>,
     outputs: Option<Stream>,
     /// Whether this server may write to the log.
     leads: bool,
+    log_state: LogState,
+    /// The first sequence of the next outputs stream that is created, if the cluster has chosen it.
+    first_output: Option<Sequence>,
+}
+
+/// Whether the service may use its log. A local log is always usable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum LogState {
+    /// The replica is still fetching the leader's events and snapshots.
+    #[default]
+    Restoring,
+    /// The replica is complete, but the cluster hasn't checked yet that the outputs fit it.
+    Restored,
+    Usable,
 }
 
 impl Streams {
     fn both(&self) -> Option<(&Stream, &Stream)> {
-        self.log.as_ref().zip(self.outputs.as_ref())
+        self.log.as_ref().zip(self.outputs.as_ref()).filter(|_| self.log_state == LogState::Usable)
     }
 }
 
 impl ServiceHost {
     pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
-        Self { name: name.to_owned(), backend, streams: Mutex::default(), logged: Mutex::default() }
+        let (streams, replica, logged) = Default::default();
+        Self { name: name.to_owned(), backend, streams, replica, logged }
     }
 
     /// Adjusts the options of the outputs stream. If the stream is new and the log's snapshot covers earlier
     /// outputs, the stream continues their numbering.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
+        if let Some(first) = lock(&self.streams).first_output {
+            return options.first_sequence(first);
+        }
         let Some(log) = lock(&self.streams).log.clone() else { return options };
         // `first_output` reads a whole snapshot, so avoid it for an existing stream.
         let outputs = log.directory().ancestors().nth(2).map(|data| data.join(outputs_name(&self.name)));
@@ -58,15 +78,44 @@ impl ServiceHost {
     pub(crate) fn link(self: &Arc<Self>, definition: &Definition, stream: Stream) -> Link {
         let (is_log, mut streams) = (is_log(definition), lock(&self.streams));
         *if is_log { &mut streams.log } else { &mut streams.outputs } = Some(stream);
-        if let Some((journal, outputs)) = streams.both() {
-            if streams.leads {
-                self.backend.lead();
-            }
-            if let Err(error) = self.backend.attach(journal.clone(), outputs.clone()) {
-                log(format_args!("service `{}` can't start: {error}", self.name));
-            }
+        if is_log {
+            streams.log_state =
+                if definition.is_replicated() { LogState::Restoring } else { LogState::Usable };
+        } else {
+            streams.first_output = None;
         }
+        self.attach(&streams);
         Link { host: Arc::clone(self), is_log, is_released: AtomicBool::new(false) }
+    }
+
+    fn attach(&self, streams: &Streams) {
+        let Some((journal, outputs)) = streams.both() else { return };
+        if streams.leads {
+            self.backend.lead();
+        }
+        if let Err(error) = self.backend.attach(journal.clone(), outputs.clone()) {
+            log(format_args!("service `{}` can't start: {error}", self.name));
+        }
+    }
+
+    /// Returns the state of the log, and whether this server may write to the log.
+    pub(crate) fn log_state(&self) -> (LogState, bool) {
+        let streams = lock(&self.streams);
+        (streams.log_state, streams.leads)
+    }
+
+    /// Moves the log from one state to the next, unless the log has been reopened meanwhile.
+    pub(crate) fn advance_log(&self, from: LogState, to: LogState) {
+        let mut streams = lock(&self.streams);
+        if streams.log_state == from {
+            streams.log_state = to;
+            self.attach(&streams);
+        }
+    }
+
+    /// Sets the sequence at which the outputs begin if their stream is created anew.
+    pub(crate) fn set_first_output(&self, first: Sequence) {
+        lock(&self.streams).first_output = Some(first);
     }
 }
 
@@ -82,6 +131,11 @@ impl Link {
     /// Returns the service if the pipeline is its log.
     pub(crate) fn service(&self) -> Option<&Arc<ServiceHost>> {
         self.is_log.then_some(&self.host)
+    }
+
+    /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the leader.
+    pub(crate) fn runs_stages(&self) -> bool {
+        self.is_log || self.host.replica.runs_stages()
     }
 
     /// Lets the service accept calls, because this server may write to the log.
@@ -105,11 +159,12 @@ impl Link {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
+        self.host.replica.set_runs_stages(false);
         if streams.both().is_some() {
             self.host.backend.detach();
         }
         if self.is_log {
-            (streams.log, streams.leads) = (None, false);
+            (streams.log, streams.leads, streams.log_state) = (None, false, LogState::Restoring);
         } else {
             streams.outputs = None;
         }

@@ -8,9 +8,11 @@
 //! |---|---|
 //! | `served` | what users pass to the builder, and the conversion between HTTP bodies and the service's types |
 //! | `host` | runs a service while both of its pipelines are open |
+//! | `replica` | whether this server's replica may lead |
 //! | `report` | the service's status, stages and topology as the API shows them |
 
 mod host;
+mod replica;
 mod report;
 mod served;
 
@@ -22,7 +24,7 @@ use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::{ConsumeError, Sequence, Start, Stream};
 use disruptor_service::{Phase, is_internal};
 
-pub(crate) use host::{Link, ServiceHost};
+pub(crate) use host::{Link, LogState, ServiceHost};
 pub use served::Served;
 pub(crate) use served::{Action, Backend, QueryLimits, RequestError};
 
@@ -112,6 +114,11 @@ impl Services {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ServiceHost>> {
         self.0.values()
+    }
+
+    /// Lets the cluster decide where the stages of the outputs run. Call this before any pipeline opens.
+    pub(crate) fn set_clustered(&self) {
+        self.all().for_each(|host| host.replica.set_clustered());
     }
 
     /// Waits until no service is recovering, for at most `limit`.

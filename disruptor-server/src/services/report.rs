@@ -145,6 +145,13 @@ impl ServiceHost {
                 let skip = at.map(|at| format!(", or {}", skip(at))).unwrap_or_default();
                 ("effect", format!("fix the cause and run `disruptor service restart {name}`{skip}"))
             }
+            (FailureKind::Diverged, Some(at)) if self.replica.is_clustered() => {
+                let help = format!(
+                    "run the leader's build here, make the stages deterministic, and restart this server; if all \
+                     replicas have diverged, choose one with `disruptor service accept-divergence {name} {at}`"
+                );
+                ("diverged", help)
+            }
             (FailureKind::Diverged, Some(at)) => {
                 ("diverged", format!("{hint} with `disruptor service accept-divergence {name} {at}`"))
             }
@@ -190,9 +197,10 @@ fn outage(status: &ServiceStatus) -> Option<String> {
             let percent = (recovery.progress * 100.0).floor();
             Some(format!("the service is recovering, and has completed {percent} % of its replay"))
         }
-        _ if status.phase == ServicePhase::Detached => {
-            Some(format!("the service isn't running, because its log or `{}` isn't open", status.outputs))
-        }
+        _ if status.phase == ServicePhase::Detached => Some(format!(
+            "the service isn't running, because its log is still being fetched or `{}` isn't open",
+            status.outputs
+        )),
         _ => None,
     }
 }

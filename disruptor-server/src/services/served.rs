@@ -250,6 +250,7 @@ impl fmt::Display for Action {
 pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn declaration(&self) -> (&'static Topology, &'static [StageInfo]);
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
+    fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);
     /// Answers the calls in flight, and writes a snapshot.
@@ -277,6 +278,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode {
         self.service.replay(log, outputs).print(state_at)
+    }
+
+    fn may_lead(&self) -> bool {
+        self.service.may_lead()
     }
 
     fn lead(&self) {

@@ -85,7 +85,7 @@ impl Client {
         format!("http://{}{path}", self.access.nodes[node])
     }
 
-    fn get(&self, node: usize, path: &str) -> Result<Response<Body>, ureq::Error> {
+    pub(crate) fn get(&self, node: usize, path: &str) -> Result<Response<Body>, ureq::Error> {
         self.agent.get(self.url(node, path)).header("authorization", self.authorization()).call()
     }
 

@@ -1,5 +1,6 @@
 //! A service's status, and the actions of its operator.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::State;
@@ -152,8 +153,12 @@ fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
 
 async fn operate(app: &App, name: &str, action: Action) -> Result<Response, Failure> {
     let service = service_of(&*find(app, name)?)?;
-    let backend = service.backend.clone();
-    blocking(move || backend.operate(action)).await?.map_err(|error| match error {
+    let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
+    let run = move || match (action, cluster) {
+        (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
+        _ => host.backend.operate(action),
+    };
+    blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => failure(&service, Route::Query, error.into()),
         Error::Failed(error) => failure(&service, Route::Query, CallError::Failed(error).into()),
         error => Failure::new(StatusCode::CONFLICT, error.to_string()),

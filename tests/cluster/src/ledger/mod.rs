@@ -28,6 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How many calls back a client may reach when it repeats a call that was answered.
 const MAX_REPEAT_DISTANCE: usize = 200;
 
+/// The mean number of calls between two snapshots.
+const SNAPSHOT_CALLS: u32 = 200;
+
 /// How the clients behave.
 #[derive(Clone, Copy)]
 pub(crate) struct Mix {
@@ -118,10 +121,35 @@ impl Workload for Transfers {
     }
 
     fn check(self: Box<Self>, client: &Client) -> io::Result<(String, Vec<String>)> {
-        let (Seen { calls, queries }, problems) = self.stop(client);
+        let (Seen { calls, queries }, mut problems) = self.stop(client);
+        for (node, host) in Host::NODES.into_iter().enumerate() {
+            let compared =
+                wait(&format!("{host} to have the right outputs"), || compare_outputs(client, node, &calls));
+            problems.extend(compared.err().map(|error| error.to_string()));
+        }
         let refused = calls.iter().filter(|call| !call.is_booked).count();
         Ok((format!("{} calls ({refused} refused) and {} queries", calls.len(), queries.len()), problems))
     }
+}
+
+/// Checks that a node has one output for each booked transfer, from its first output on. `calls` are in order.
+fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), String> {
+    let read = |path: &str| {
+        let mut response = client.get(node, &format!("{}-outputs{path}", client.path()))?;
+        response.body_mut().with_config().limit(u64::MAX).read_to_string()
+    };
+    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
+    let details = read("").map_err(|error| error.to_string())?;
+    let first = parse(&details)["first"].as_u64().ok_or(details)?;
+    let text = read(&format!("/events?from={first}&follow=false")).map_err(|error| error.to_string())?;
+    let mut outputs = text.lines().map(parse);
+    for (sequence, call) in calls.iter().filter(|call| call.is_booked).enumerate().skip(first as usize) {
+        let output = outputs.next().unwrap_or_default();
+        if output["sequence"] != sequence || output["data"] != call.transfer.to_json() {
+            return Err(format!("output {sequence} should belong to {call:?}, but is {output}"));
+        }
+    }
+    outputs.next().map_or(Ok(()), |output| Err(format!("no call explains the output {output}")))
 }
 
 /// Runs one client. It retries each call until it has the reply, so the model knows every call.
@@ -151,6 +179,10 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
                 }
             }
             node = random.usize(..3);
+            if random.u32(..SNAPSHOT_CALLS) == 0 {
+                // A fault may make this request fail, and then a later request takes the snapshot.
+                drop(client.post(node, &format!("{}/service/snapshot", client.path()), None, ""));
+            }
         }
         thread::sleep(mix.pause.mul_f64(random.f64()));
     }
@@ -159,9 +191,7 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
 
 /// Sends a call to each node in turn until it gets a reply. Returns `None` if the run is abandoned.
 fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer: Transfer) -> Option<Call> {
-    let Transfer { from, to, amount } = transfer;
-    let body = json!({"from": ACCOUNTS[from], "to": ACCOUNTS[to], "amount": amount}).to_string();
-    let begun = Instant::now();
+    let (body, begun) = (transfer.to_json().to_string(), Instant::now());
     while !shared.is_abandoned() {
         let sent = Instant::now();
         match request(client, *node, "call", Some(key), &body, |reply| reply["ok"].as_bool()) {

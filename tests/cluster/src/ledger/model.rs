@@ -5,6 +5,8 @@
 
 use std::time::Instant;
 
+use serde_json::{Value, json};
+
 /// The accounts. Only the first account may overdraw.
 pub(super) const ACCOUNTS: [&str; 6] = ["bank", "anna", "ben", "cleo", "dan", "eve"];
 
@@ -16,6 +18,13 @@ pub(super) struct Transfer {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) amount: i64,
+}
+
+impl Transfer {
+    /// Returns the call's input, which is also the output if the transfer is booked.
+    pub(super) fn to_json(self) -> Value {
+        json!({"from": ACCOUNTS[self.from], "to": ACCOUNTS[self.to], "amount": self.amount})
+    }
 }
 
 /// A call that got its reply.

@@ -1,0 +1,103 @@
+//! Replicates the progress of the stages that read a service's outputs.
+//!
+//! Every replica computes the same outputs with the same sequences, so the outputs aren't replicated. The
+//! leader runs their stages, and stores the stages' progress in two notes of the service's log. Each note is a
+//! format byte, followed by a list that is encoded with `postcard`.
+
+use disruptor_engine::replica::{Mirror, Progress, SavedState};
+use disruptor_engine::{BoxError, Sequence, Stream};
+use disruptor_service::first_output_for;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+const FORMAT: u8 = 1;
+
+/// Lists each stage's name, the first sequence of its outcomes, its position, and the outcomes.
+const PROGRESS_NOTE: &str = "outputs-progress";
+type StoredProgress = (String, Sequence, Sequence, Vec<u8>);
+
+/// Lists the name, the sequence and the bytes of each saved state and each note.
+const STATES_NOTE: &str = "outputs-states";
+type StoredState = (String, Sequence, Vec<u8>);
+
+/// What was last copied between one open log and one open outputs stream.
+#[derive(Debug, Default)]
+pub(super) struct StageProgress {
+    progress: Vec<StoredProgress>,
+    states: Vec<StoredState>,
+    /// The outputs' number of saves at the last export.
+    saves: u64,
+}
+
+impl StageProgress {
+    /// Stores the progress of this server's stages in the log, if it has changed.
+    pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
+        let mirror = Mirror::new(outputs);
+        // Read the states first, so that no state is ahead of its position.
+        let saves = mirror.saves();
+        let states = if saves == self.saves { None } else { Some(mirror.states()?) };
+        let progress =
+            mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes));
+        save(log, PROGRESS_NOTE, &mut self.progress, progress.collect())?;
+        if let Some(states) = states {
+            let states = states.into_iter().map(|it| (it.consumer, it.next, it.bytes));
+            save(log, STATES_NOTE, &mut self.states, states.collect())?;
+        }
+        self.saves = saves;
+        Ok(())
+    }
+
+    /// Applies the leader's progress to this server's stages, which must not be running.
+    pub(super) fn import(
+        &mut self,
+        log: &Stream,
+        outputs: &Stream,
+        stages: &[String],
+    ) -> Result<(), BoxError> {
+        let mirror = Mirror::new(outputs);
+        let states: Vec<StoredState> = load(log, STATES_NOTE)?;
+        let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
+        // The position of a stage that this server doesn't have would hold back retention once this server leads.
+        for new in progress.iter().filter(|it| stages.contains(&it.0) && !self.progress.contains(it)) {
+            let (consumer, from, position, outcomes) = new.clone();
+            mirror.apply(&Progress { consumer, from, position, outcomes })?;
+        }
+        for (consumer, next, bytes) in states.iter().filter(|it| !self.states.contains(it)).cloned() {
+            mirror.save_state(&SavedState { consumer, next, bytes })?;
+        }
+        (self.progress, self.states) = (progress, states);
+        Ok(())
+    }
+
+    /// Returns the first output that one of the leader's stages still has to handle.
+    pub(super) fn needed(&self) -> Option<Sequence> {
+        self.progress.iter().map(|(_, _, position, _)| *position).min()
+    }
+}
+
+/// Returns the sequence at which a new replica's outputs begin: at a snapshot, and before the leader's stages.
+pub(super) fn first_output(log: &Stream) -> Result<Sequence, BoxError> {
+    let stages = StageProgress { progress: load(log, PROGRESS_NOTE)?, ..StageProgress::default() };
+    Ok(first_output_for(log, stages.needed().unwrap_or(Sequence::MAX))?)
+}
+
+fn save<T: Serialize + PartialEq>(
+    log: &Stream,
+    note: &str,
+    last: &mut Vec<T>,
+    new: Vec<T>,
+) -> Result<(), BoxError> {
+    if new != *last {
+        log.save_note(note, &postcard::to_extend(&new, vec![FORMAT])?)?;
+        *last = new;
+    }
+    Ok(())
+}
+
+fn load<T: DeserializeOwned>(log: &Stream, note: &str) -> Result<Vec<T>, BoxError> {
+    match log.note(note)?.as_deref() {
+        None => Ok(Vec::new()),
+        Some([FORMAT, list @ ..]) => Ok(postcard::from_bytes(list)?),
+        Some(_) => Err(format!("a newer version wrote the note `{note}`, so upgrade this server").into()),
+    }
+}

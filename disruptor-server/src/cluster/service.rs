@@ -1,0 +1,217 @@
+//! Looks after this server's replica of a service: starts the service once its log is restored, replaces outputs
+//! that don't fit the log, and runs the stages of the outputs while this server leads.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use disruptor_api::Definition;
+use disruptor_cluster::replication::move_aside;
+use disruptor_engine::{BoxError, Sequence, Stream, files};
+use disruptor_service::{Error, FailureKind, Phase};
+
+use super::outputs::{self, StageProgress};
+use super::{Cluster, POLL_INTERVAL, describe};
+use crate::pipelines::Hosted;
+use crate::services::{Action, LogState, ServiceHost, outputs_name};
+use crate::util::log;
+
+const TURN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the progress of the outputs' stages is copied. After a failover, the stages get the outputs of about
+/// this period again.
+const COPY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long stages and readers have to release outputs that are being replaced.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a diverged replica tries to take over.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A file in the outputs stream's directory. It says that the replica wrote outputs, and then diverged.
+const DIVERGED: &str = "diverged";
+
+pub(super) struct Keeper {
+    host: Arc<ServiceHost>,
+    open: Open,
+    /// The definition of the outputs pipeline while its stream is being replaced.
+    closed: Option<Definition>,
+    /// The last error that was written to the server's log.
+    logged: Option<String>,
+}
+
+/// What the keeper knows about one open log and one open outputs pipeline.
+#[derive(Default)]
+struct Open {
+    pipelines: [Weak<Hosted>; 2],
+    progress: StageProgress,
+    copied: Option<Instant>,
+    /// The end of the outputs when the service started.
+    outputs_at_start: Sequence,
+    /// Whether the file [`DIVERGED`] exists.
+    has_wrong_outputs: bool,
+    /// The first output that a stage needs, if this replica's outputs begin after that output.
+    missing: Option<Sequence>,
+}
+
+impl Keeper {
+    pub(super) fn new(host: Arc<ServiceHost>) -> Self {
+        Self { host, open: Open::default(), closed: None, logged: None }
+    }
+
+    pub(super) fn turn(&mut self, cluster: &Cluster) {
+        let error = self.check(cluster).err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != self.logged) {
+            log(format_args!("service `{}`: {error}", self.host.name));
+        }
+        let missing =
+            self.open.missing.map(|first| format!("it lacks the output {first}, which a stage needs"));
+        self.host.replica.set_outputs_problem(error.clone().or(missing));
+        self.logged = error;
+        thread::sleep(TURN_INTERVAL);
+    }
+
+    fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
+        self.reopen(cluster)?;
+        let name = outputs_name(&self.host.name);
+        let Some(outputs) = cluster.pipelines.get(&name) else {
+            let failure = cluster.pipelines.failure(&name);
+            return failure
+                .map_or(Ok(()), |it| Err(format!("`{name}` isn't open: {}", describe(&it)).into()));
+        };
+        let (state, leads) = self.host.log_state();
+        if !leads {
+            self.host.replica.set_runs_stages(false);
+            outputs.pipeline.stop(Duration::ZERO);
+        }
+        let Some(hosted) = cluster.pipelines.get(&self.host.name) else { return Ok(()) };
+        let (journal, stream) = (hosted.pipeline.stream(), outputs.pipeline.stream());
+        let pipelines = [&hosted, &outputs].map(Arc::downgrade);
+        if !pipelines.iter().zip(&self.open.pipelines).all(|(new, old)| new.ptr_eq(old)) {
+            let has_wrong_outputs = stream.directory().join(DIVERGED).exists();
+            self.open = Open {
+                pipelines,
+                outputs_at_start: stream.committed(),
+                has_wrong_outputs,
+                ..Open::default()
+            };
+        }
+        if state == LogState::Restoring {
+            return Ok(());
+        }
+        let is_replicated = hosted.pipeline.spec().is_replicated();
+        if is_replicated && let Some(reason) = self.misfit(journal, stream, state, leads)? {
+            self.host.set_first_output(outputs::first_output(journal)?);
+            drop(hosted);
+            return self.replace(cluster, outputs, reason);
+        }
+        self.host.advance_log(LogState::Restored, LogState::Usable);
+        let takes_over = leads && !self.host.replica.runs_stages();
+        if is_replicated && (takes_over || self.open.copied.is_none_or(|it| it.elapsed() >= COPY_INTERVAL)) {
+            if leads && !takes_over {
+                self.open.progress.export(journal, stream)?;
+            } else {
+                self.open.progress.import(journal, stream, &outputs.pipeline.stage_names())?;
+            }
+            let first = stream.first_sequence()?;
+            self.open.missing = self.open.progress.needed().filter(|needed| !leads && *needed < first);
+            self.open.copied = Some(Instant::now());
+        }
+        if takes_over {
+            self.host.replica.set_runs_stages(true);
+            outputs.pipeline.resume();
+        }
+        Ok(())
+    }
+
+    /// Returns why the outputs stream must be replaced.
+    fn misfit(
+        &mut self,
+        journal: &Stream,
+        outputs: &Stream,
+        state: LogState,
+        leads: bool,
+    ) -> Result<Option<&'static str>, BoxError> {
+        let (open, marker) = (&mut self.open, outputs.directory().join(DIVERGED));
+        match self.host.backend.phase() {
+            (_, Some(FailureKind::OutputsBehind)) => return Ok(Some("it ends before the oldest snapshot")),
+            // The outputs stay until an operator has dealt with the alert.
+            (_, Some(FailureKind::Diverged)) => {
+                if !open.has_wrong_outputs && outputs.next_sequence() > open.outputs_at_start {
+                    files::replace(&marker, b"")?;
+                    open.has_wrong_outputs = true;
+                }
+                return Ok(None);
+            }
+            // An operator has accepted the divergence, so these outputs are the right ones.
+            (Phase::Recovering | Phase::Live, _) if open.has_wrong_outputs && leads => {
+                fs::remove_file(marker)?;
+                open.has_wrong_outputs = false;
+            }
+            _ if open.has_wrong_outputs => return Ok(Some("it was written by a replica that diverged")),
+            _ => {}
+        }
+        let is_new = state == LogState::Restored && is_empty(outputs)?;
+        let is_early = is_new && outputs::first_output(journal)? > outputs.committed();
+        Ok(is_early.then_some("it is empty"))
+    }
+
+    /// Starts a new outputs stream, which the service fills from a snapshot on.
+    fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result<(), BoxError> {
+        let one_at_a_time = cluster.pipelines.lock_changes();
+        let (definition, users) = (outputs.pipeline.spec().clone(), Arc::downgrade(&outputs));
+        // The definition may have changed, or the server may have stopped.
+        if cluster.pipelines.get(&definition.name).is_none_or(|current| !Arc::ptr_eq(&current, &outputs)) {
+            return Ok(());
+        }
+        let stream = outputs.pipeline.stream();
+        let (directory, was_empty) = (stream.directory().to_owned(), is_empty(stream)?);
+        cluster.pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| describe(&it.problems()))?;
+        let name = self.closed.insert(definition).name.clone();
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while users.strong_count() > 0 && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        if was_empty {
+            fs::remove_dir_all(&directory)?;
+        } else {
+            let aside = move_aside(&directory)?;
+            log(format_args!("pipeline `{name}`: moved its stream to {}, because {reason}", aside.display()));
+        }
+        drop(one_at_a_time);
+        self.reopen(cluster)
+    }
+
+    fn reopen(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
+        if let Some(definition) = &self.closed {
+            let _one_at_a_time = cluster.pipelines.lock_changes();
+            if cluster.ensure_running().is_ok() && cluster.pipelines.get(&definition.name).is_none() {
+                cluster.pipelines.reopen_local(definition).map_err(|problems| describe(&problems))?;
+            }
+            self.closed = None;
+        }
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// Accepts a divergence. Only a leader can record that decision, so a diverged replica takes over first if
+    /// the service has no leader.
+    pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
+        let accept = || host.backend.operate(Action::AcceptDivergence(sequence));
+        let failure = host.backend.status().failure;
+        let applies =
+            failure.is_some_and(|it| (it.kind, it.sequence) == (FailureKind::Diverged, Some(sequence)));
+        if !applies || self.is_available(&host.name) {
+            return accept();
+        }
+        host.replica.overrule(|| match self.promote(&host.name, ELECTION_TIMEOUT) {
+            Some(Err(error)) => Err(Error::Rejected { reason: error.to_string() }),
+            _ => accept(),
+        })
+    }
+}
+
+fn is_empty(stream: &Stream) -> Result<bool, BoxError> {
+    Ok(stream.first_sequence()? == stream.next_sequence())
+}

@@ -1,0 +1,74 @@
+//! Decides whether this server's replica of a service may lead.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use disruptor_cluster::replication::Readiness;
+use disruptor_service::{FailureKind, Phase};
+
+use super::ServiceHost;
+use crate::util::lock;
+
+/// What a clustered server knows about its replica of a service. Relaxed: the flags guard no other data.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaState {
+    /// Set if the server belongs to a cluster. The cluster then decides where the stages of the outputs run.
+    is_clustered: AtomicBool,
+    runs_stages: AtomicBool,
+    /// Set while an operator makes this replica the leader despite a divergence.
+    is_overruled: AtomicBool,
+    /// Why this replica's outputs aren't fit for a leader.
+    outputs_problem: Mutex<Option<String>>,
+}
+
+impl ReplicaState {
+    pub(super) fn set_clustered(&self) {
+        self.is_clustered.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_clustered(&self) -> bool {
+        self.is_clustered.load(Ordering::Relaxed)
+    }
+
+    /// Whether the stages of the outputs pipeline may run on this server.
+    pub(crate) fn runs_stages(&self) -> bool {
+        !self.is_clustered() || self.runs_stages.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_runs_stages(&self, runs: bool) {
+        self.runs_stages.store(runs, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_outputs_problem(&self, problem: Option<String>) {
+        *lock(&self.outputs_problem) = problem;
+    }
+
+    /// Treats the replica as ready during this call.
+    pub(crate) fn overrule<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.is_overruled.store(true, Ordering::Relaxed);
+        let result = call();
+        self.is_overruled.store(false, Ordering::Relaxed);
+        result
+    }
+}
+
+impl ServiceHost {
+    /// Returns whether this replica could serve calls. `leads` says whether it is the leader already.
+    pub(crate) fn readiness(&self, leads: bool) -> Readiness {
+        if self.replica.is_overruled.load(Ordering::Relaxed) {
+            return Readiness::Ready;
+        }
+        let failure = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
+        match self.backend.phase() {
+            (_, Some(FailureKind::Diverged)) if !self.backend.may_lead() => Readiness::Barred(failure()),
+            // An effect would fail on the next leader, too, and the leadership would keep moving.
+            (_, Some(FailureKind::Effect)) if leads => Readiness::Ready,
+            (_, Some(_)) => Readiness::NotReady(failure()),
+            // A new leader always has to apply the last entries first.
+            (Phase::Detached | Phase::Recovering, _) if !leads => {
+                Readiness::NotReady("its replica of the service is still recovering".to_owned())
+            }
+            _ => lock(&self.replica.outputs_problem).clone().map_or(Readiness::Ready, Readiness::NotReady),
+        }
+    }
+}

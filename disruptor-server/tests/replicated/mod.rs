@@ -1,0 +1,183 @@
+//! A service on three servers.
+
+mod rig;
+
+use std::fs;
+
+use disruptor_service::{Options, Retention};
+use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
+use serde_json::json;
+use testkit::{until, within};
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
+    within("a standby takes over without a replay, and continues everything once", || {
+        let mut trio = Trio::started();
+        let first = trio.add(1, 5);
+        assert_eq!(first["reply"], 5, "a standby forwards a call");
+        assert_eq!([0, 1, 2].map(|node| trio.total(node, &first)), [5, 5, 5]);
+        trio.wait_for_positions(1, 1, &first);
+        // A replay would now give another total on this replica.
+        trio.set_error(1, 100);
+        trio.promote(1);
+        trio.set_error(1, 0);
+        assert_eq!(trio.add(2, 5), first, "the stored reply answers a retry");
+        let second = trio.add(0, 2);
+        assert_eq!(second["reply"], 7);
+        [0, 2].into_iter().for_each(|node| trio.wait_for_positions(node, 2, &second));
+        assert_eq!([trio.effects(), trio.delivered()], [[(0, 5), (1, 7)]; 2], "only the leader runs them");
+
+        trio.add(1, TIMER);
+        trio.stop(1);
+        trio.outputs(0, 3);
+        let last = trio.add(2, 1);
+        trio.start(1);
+        for node in 0..3 {
+            assert_eq!(trio.total(node, &last), BONUS + 8);
+            assert_eq!(trio.outputs(node, 4), [(0, 5), (1, 7), (2, BONUS + 7), (3, BONUS + 8)]);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
+    within("stopped stages of the outputs stay stopped, and resume on the next leader", || {
+        let trio = Trio::started();
+        trio.wait_for_positions(1, 1, &trio.add(0, 1));
+        trio.retry(2, &format!("{OUTPUTS}/stop"), &[], "");
+        trio.wait(1, OUTPUTS, |it| it["status"]["state"] == "stopped");
+        trio.add(0, 2);
+        trio.promote(1);
+        trio.outputs(1, 2);
+        assert_eq!(trio.delivered(), [(0, 1)]);
+        trio.retry(0, &format!("{OUTPUTS}/start"), &[], "");
+        until("the stage resumes", || trio.delivered() == [(0, 1), (1, 3)]);
+        trio.post(1, &format!("{OUTPUTS}/dead/0"), "").expect(409);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn an_emptied_server_starts_from_a_snapshot() {
+    within("an emptied server starts from a snapshot", || {
+        let mut trio = Trio::started();
+        let (first, second) = (trio.add(0, 1), trio.add(0, 2));
+        trio.retry(1, &format!("{SERVICE}/service/snapshot"), &[], "");
+        trio.wait_for_positions(1, 2, &second);
+        trio.stop(2);
+        fs::remove_dir_all(trio.data(2)).expect("removed");
+        let last = trio.add(0, 4);
+        trio.start(2);
+        trio.promote(2);
+        assert_eq!((trio.total(2, &last), trio.add(2, 1)), (json!(7), first));
+        assert_eq!(trio.outputs(2, 3), [(2, 7)], "the outputs keep their sequences");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of_its_log() {
+    within("a single server becomes a cluster, although retention has removed the start of its log", || {
+        let mut trio = Trio::new();
+        // The server's own segments are too large for a test, so the library writes the log.
+        let options =
+            Options::new().segment_size(64 << 10).max_event(8 << 10).id_window(4).keep(Retention::Size(1));
+        let parse = |_: &String, amount: &mut i64| *amount = 1;
+        let sum = Sum { parse, add: Total::default(), notify: |_: &i64| {} };
+        let library = trio.data(0).join("library");
+        let service = sum.service().log(options).start(&library).expect("started");
+        let mut total = 0;
+        until("retention has removed a segment", || {
+            total = service.call(&" ".repeat(7 << 10)).expect("a reply").value;
+            service.snapshot().expect("saved");
+            service.log().expect("it is open").first_sequence().expect("readable") > 0
+        });
+        service.stop().expect("stopped");
+        for (from, to) in [("log", "sum"), ("outputs", "sum-outputs")] {
+            fs::create_dir(trio.data(0).join(to)).expect("created");
+            fs::rename(library.join(from), trio.data(0).join(to).join("stream")).expect("moved");
+        }
+        trio.start_with(0, json!({}));
+        let alone = trio.add(0, 5);
+        trio.stop(0);
+
+        trio.start(0);
+        trio.promote(0);
+        trio.start(1);
+        trio.start(2);
+        trio.promote(1);
+        assert!(trio.get(1, SERVICE).json()["first"].as_i64() > Some(0));
+        assert_eq!((trio.add(1, 5), trio.add(2, 2)["reply"].take()), (alone, json!(total + 7)));
+        for node in 0..3 {
+            assert_eq!(trio.outputs(node, total + 2).last(), Some(&(total + 1, total + 7)));
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
+    within("a diverged replica raises an alert, and does not lead until it is repaired", || {
+        let mut trio = Trio::started();
+        trio.total(1, &trio.add(0, 1));
+        trio.set_error(1, 100);
+        let (wrong, _) = (trio.add(0, 2), trio.add(0, 4));
+        let is_alert = |it: &serde_json::Value| {
+            it["kind"] == "diverged" && it["level"] == "critical" && it["event"] == wrong["sequence"]
+        };
+        trio.wait(1, "/api/v1/overview", |it| {
+            it["alerts"].as_array().is_some_and(|all| all.iter().any(is_alert))
+        });
+        trio.post(1, &format!("{SERVICE}/query"), "").expect(503);
+        let accept = json!({"sequence": wrong["sequence"]}).to_string();
+        trio.post(1, &format!("{SERVICE}/service/accept-divergence"), &accept).expect(409);
+
+        // The diverged replica still votes, or the other standby would have no majority.
+        trio.stop(0);
+        let last = trio.add(1, 8);
+        assert_eq!(last["reply"], 15);
+        trio.wait(1, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "c");
+
+        trio.stop(1);
+        trio.set_error(1, 0);
+        trio.start(1);
+        trio.promote(1);
+        assert_eq!(trio.outputs(1, 4), [(0, 1), (1, 3), (2, 7), (3, 15)], "the wrong outputs are gone");
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn an_operator_chooses_a_leader_after_all_replicas_have_diverged() {
+    within("an operator chooses a leader after all replicas have diverged", || {
+        let mut trio = Trio::started();
+        [1, 2].into_iter().for_each(|node| trio.set_error(node, 100));
+        let wrong = trio.add(0, 1);
+        [1, 2].into_iter().for_each(|node| drop(trio.wait_for_phase(node, "failed")));
+        trio.stop(0);
+        let accept = json!({"sequence": wrong["sequence"]}).to_string();
+        trio.retry(1, &format!("{SERVICE}/service/accept-divergence"), &[], &accept);
+        let next = trio.add(2, 2);
+        assert_eq!([1, 2].map(|node| trio.total(node, &next)), [203, 203]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn one_skip_restarts_all_replicas_after_a_poison_input() {
+    within("one skip restarts all replicas after a poison input", || {
+        let trio = Trio::started();
+        trio.add(0, 1);
+        assert!(trio.post(0, &format!("{SERVICE}/call"), &POISON.to_string()).status >= 500);
+        let [failed, ..] = [0, 1, 2].map(|node| trio.wait_for_phase(node, "failed"));
+        let skip = json!({"sequence": failed["failure"]["sequence"]}).to_string();
+        until("a leader records the skip", || {
+            trio.post(2, &format!("{SERVICE}/service/skip"), &skip);
+            trio.get(2, &format!("{SERVICE}/service")).json()["skips"][0].is_i64()
+        });
+        let next = trio.add(1, 2);
+        assert_eq!([0, 1, 2].map(|node| trio.total(node, &next)), [3, 3, 3]);
+    });
+}
