@@ -52,7 +52,8 @@ step_promises() {
   python3 ci/promises "$DISRUPTOR"
 }
 
-# The ignored tests need a nats-server, except for those of `lost-writes` and `fix` and those that others start.
+# The ignored tests need a nats-server, except for those of `lost-writes` and `fix` and those that others
+# start.
 step_nats_tests() {
   ci/nats cargo test --quiet --tests -- --ignored --exact --skip child \
     --skip events_that_a_disk_refused_never_count_as_durable --skip handle::joins_with_a_live_producer \

@@ -1,7 +1,8 @@
 //! Measures the example exchange with a flow of new orders, cancels and moves.
 //!
-//! Every round runs each contender once, and the table shows the medians. Except in the bare book, every command
-//! is synced to the disk and answered. `TMPDIR` chooses the disk.
+//! Every round runs each contender once, and the table shows the medians. Except in the bare book, every
+//! command is synced to the disk and answered. A gate packs up to 64 commands into one call of the service,
+//! and the table also has the order path without that packing. `TMPDIR` chooses the disk.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -31,6 +32,7 @@ exchange-bench [OPTIONS]
 
 const BOOK: &str = "order book alone";
 const PATH: &str = "order path";
+const UNPACKED: &str = "  1 command per call";
 const WHOLE: &str = "whole exchange";
 const RELEASED: [&str; 2] = ["63fbeac, own feed", "63fbeac, CSV"];
 const LATENCY_SECONDS: u64 = 3;
@@ -57,14 +59,15 @@ fn main() -> Result<()> {
     let commands: Vec<Command> = Mix::default().take(count).collect();
     let trades = describe(&commands);
     let mut speeds = BTreeMap::<&str, Vec<f64>>::new();
-    let names = [BOOK, PATH, WHOLE].into_iter().chain(RELEASED.into_iter().filter(|_| released.is_some()));
+    let names =
+        [BOOK, PATH, UNPACKED, WHOLE].into_iter().chain(RELEASED.into_iter().filter(|_| released.is_some()));
     let names: Vec<_> = names.filter(|name| name.contains(&only)).collect();
     for _ in 0..rounds {
         for &name in &names {
             let (scratch, share) = (tempfile::tempdir()?, &commands[..count / 20]);
             let (count, elapsed) = match (name, &released) {
                 (BOOK, _) => (count, book(&commands, trades)),
-                (PATH, _) => (count, order_path(&commands, trades, scratch.path())?),
+                (PATH | UNPACKED, _) => (count, order_path(&commands, name == PATH, trades, scratch.path())?),
                 (WHOLE, _) => (count, whole(&commands, trades, scratch.path())?),
                 (_, Some(program)) => {
                     (share.len(), old(program, share, name == RELEASED[1], scratch.path())?)
@@ -76,11 +79,11 @@ fn main() -> Result<()> {
     }
     let median = |name: &str| speeds.get(name).map_or(f64::NAN, |runs| testkit::median(runs.clone()));
     let baseline = median(RELEASED[0]).max(median(RELEASED[1]));
-    println!("{:20}{:>12}{:>10}{:>10}  runs, in millions", "", "commands/s", "/ book", "/ 63fbeac");
+    println!("{:22}{:>12}{:>10}{:>10}  runs, in millions", "", "commands/s", "/ book", "/ 63fbeac");
     for name in names {
         let (speed, runs) = (median(name), speeds.get(name).into_iter().flatten().map(|run| run / 1e6));
         let (of_book, of_old) = (speed / median(BOOK), speed / baseline);
-        println!("{name:20}{speed:12.0}{of_book:10.3}{of_old:10.1}  {:.2?}", runs.collect::<Vec<_>>());
+        println!("{name:22}{speed:12.0}{of_book:10.3}{of_old:10.1}  {:.2?}", runs.collect::<Vec<_>>());
     }
     for rate in rates {
         let commands = &commands[..count.min((rate * LATENCY_SECONDS) as usize)];
@@ -116,10 +119,14 @@ fn book(commands: &[Command], trades: u64) -> Duration {
 }
 
 /// The time includes encoding each command, and ends when the last trade is durable in the outputs.
-fn order_path(commands: &[Command], trades: u64, directory: &Path) -> Result<Duration> {
+fn order_path(commands: &[Command], packs: bool, trades: u64, directory: &Path) -> Result<Duration> {
     let orders = start_orders(directory, Matching::default())?;
+    let mut gate = Gate::new(orders.clone());
+    if !packs {
+        gate = gate.without_packing();
+    }
     let (outputs, begun) = (orders.outputs().ok_or("the order path has stopped")?, Instant::now());
-    assert_eq!(Gate::new(orders.clone()).call_all(commands)?, 0, "refused commands");
+    assert_eq!(gate.call_all(commands)?, 0, "refused commands");
     while (outputs.committed() as u64) < trades {
         thread::sleep(Duration::from_micros(100));
     }
@@ -139,9 +146,9 @@ fn whole(commands: &[Command], trades: u64, directory: &Path) -> Result<Duration
     Ok(elapsed)
 }
 
-/// Runs the released exchange, and returns the time that it reports. That exchange can't cancel or move, so it
-/// gets two substitutes, and its better result is the baseline. In its own feed, most orders trade. The CSV file
-/// has the flow's new orders, and an order that never trades in place of each other command.
+/// Runs the released exchange, and returns the time that it reports. That exchange can't cancel or move, so
+/// it gets two substitutes, and its better result is the baseline. In its own feed, most orders trade. The
+/// CSV file has the flow's new orders, and an order that never trades in place of each other command.
 fn old(program: &Path, commands: &[Command], is_csv: bool, directory: &Path) -> Result<Duration> {
     let mut program = process::Command::new(program);
     program.arg("--data").arg(directory.join("data")).args(["--orders", &commands.len().to_string()]);
@@ -166,10 +173,10 @@ fn old(program: &Path, commands: &[Command], is_csv: bool, directory: &Path) -> 
 }
 
 /// Returns the microseconds from the time at which each command was due to the time of its reply. The sender
-/// never waits for replies, and a sender that is held up doesn't shift the schedule. So a stall counts for every
-/// command that it delays, and there is no coordinated omission.
+/// never waits for replies, and a sender that is held up doesn't shift the schedule. So a stall counts for
+/// every command that it delays, and there is no coordinated omission.
 fn latency(commands: &[Command], rate: u64, directory: &Path) -> Result<Histogram<u64>> {
-    let exchange = Exchange::start(directory)?;
+    let mut exchange = Exchange::start(directory)?;
     let (mut gate, (sender, batches), begun) = (exchange.gate(), channel(), Instant::now());
     let due = |index: usize| Duration::from_nanos(index as u64 * 1_000_000_000 / rate);
     thread::scope(|scope| {
@@ -188,12 +195,13 @@ fn latency(commands: &[Command], rate: u64, directory: &Path) -> Result<Histogra
         let mut micros = Histogram::new(3)?;
         for pending in batches {
             let (replies, now) = (pending.wait()?.value, begun.elapsed());
-            for reply in replies {
+            for reply in replies.iter().flat_map(|replies| &replies.0) {
                 assert_eq!(reply.refusal, None);
                 micros.record((now - due(micros.len() as usize)).as_micros() as u64)?;
             }
         }
         sending.join().map_err(|_| "the sender has panicked")??;
+        exchange.stop()?;
         Ok(micros)
     })
 }

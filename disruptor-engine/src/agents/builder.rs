@@ -84,9 +84,9 @@ impl<M: MessageType> EngineBuilder<M> {
         Self { durable: Some((Log::Directory(directory.into()), Codec::new())), ..self }
     }
 
-    /// Runs durable agents on a stream that is already open, such as the outputs of a service. The stream keeps
-    /// its options, so [`stream`](Self::stream) and [`ring`](Self::ring) have no effect, and no agent may use
-    /// [`after`](AgentOptions::after).
+    /// Runs durable agents on a stream that is already open, such as the outputs of a service. The stream
+    /// keeps its options, so [`stream`](Self::stream) and [`ring`](Self::ring) have no effect, and no agent
+    /// may use [`after`](AgentOptions::after).
     pub fn on(self, stream: Stream) -> Self
     where
         M: Encode + Decode,

@@ -1,12 +1,13 @@
 //! Order books with price-time priority: the best price trades first, and the oldest order wins at equal
 //! prices.
 //!
-//! Each side of a book is a sorted list of pages, and a page covers 64 adjacent prices. A bit mask shows which
-//! of these prices have orders, so one instruction finds the page's best price. The orders at a price form a
-//! circular list. Orders and pages are stored in slabs that reuse their entries, so the books allocate only
-//! when they grow beyond their previous size.
+//! Each side of a book is a sorted list of pages, and a page covers 64 adjacent prices. A bit mask shows
+//! which of these prices have orders, so one instruction finds the page's best price. The orders at a price
+//! form a circular list. Orders and pages are stored in slabs that reuse their entries, so the books allocate
+//! only when they grow beyond their previous size.
 
 use std::collections::HashMap;
+use std::hint::select_unpredictable;
 
 use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
@@ -72,12 +73,12 @@ impl Fill<'_> {
 
 /// Maps an order's price to a number that is higher for better prices, so that both sides share their code.
 fn rank(order: &Order) -> u64 {
-    if order.side == Side::Buy { order.price } else { !order.price }
+    select_unpredictable(order.side == Side::Buy, order.price, !order.price)
 }
 
 impl Books {
-    /// Matches an order against the resting orders, and returns the order as matching has left it. A remainder
-    /// [rests](Order::rests) in the book, unless the order is a market order.
+    /// Matches an order against the resting orders, and returns the order as matching has left it. A
+    /// remainder [rests](Order::rests) in the book, unless the order is a market order.
     #[inline]
     pub fn submit(&mut self, mut order: Order, filled: impl FnMut(Fill<'_>)) -> Order {
         let side = self.side_of(&order);
@@ -85,7 +86,7 @@ impl Books {
         if order.rests() {
             let node = self.nodes.insert(Node { order, page: 0, previous: 0, next: 0 }) as u32;
             self.ids.insert(order.id, node);
-            self.link(side, node);
+            self.link(side, node, rank(&order));
         }
         order
     }
@@ -94,9 +95,8 @@ impl Books {
     #[inline]
     pub fn cancel(&mut self, id: u64, account: u32) -> Option<Order> {
         let node = self.node_of(id, account)?;
-        self.unlink(node);
-        self.ids.remove(&id);
-        Some(self.nodes.remove(node as usize).order)
+        self.unlink(node, rank(&self.nodes[node as usize].order));
+        Some(self.remove(node))
     }
 
     /// Changes the limit price of a resting order of this account, and optionally its remaining quantity.
@@ -116,12 +116,16 @@ impl Books {
             order.quantity = quantity;
             return Some(*order);
         }
-        let (mut order, side) = (Order { price, quantity, time, ..*order }, self.pages[*page as usize].side);
-        self.unlink(node);
-        self.take(side ^ 1, &mut order, filled);
-        if order.rests() {
+        let (side, old_rank) = (self.pages[*page as usize].side, rank(order));
+        (order.price, order.quantity, order.time) = (price, quantity, time);
+        let (new_rank, mut order) = (rank(order), Order { price, quantity, time, ..*order });
+        self.unlink(node, old_rank);
+        if self.crosses(side ^ 1, !new_rank) {
+            self.take(side ^ 1, &mut order, filled);
             self.nodes[node as usize].order = order;
-            self.link(side, node);
+        }
+        if order.rests() {
+            self.link(side, node, new_rank);
         } else {
             self.remove(node);
         }
@@ -187,6 +191,14 @@ impl Books {
         page.oldest[page.occupied.ilog2() as usize]
     }
 
+    /// Whether `side` has an order whose rank is `worst` or better.
+    #[inline]
+    fn crosses(&self, side: u32, worst: u64) -> bool {
+        self.sides[side as usize].last().is_some_and(|&(number, page)| {
+            number * PAGE_PRICES + u64::from(self.pages[page as usize].occupied.ilog2()) >= worst
+        })
+    }
+
     /// Trades an incoming order against the orders of `side` for as long as the prices cross.
     #[inline]
     fn take(&mut self, side: u32, taker: &mut Order, mut filled: impl FnMut(Fill<'_>)) {
@@ -197,7 +209,8 @@ impl Books {
         {
             let node = self.best_of(page);
             let maker = &mut self.nodes[node as usize].order;
-            if rank(maker) < worst {
+            let rank = rank(maker);
+            if rank < worst {
                 break;
             }
             let quantity = taker.quantity.min(maker.quantity);
@@ -207,22 +220,23 @@ impl Books {
             }
             filled(Fill { taker, maker, quantity });
             if maker.quantity == 0 {
-                self.unlink(node);
+                self.unlink(node, rank);
                 self.remove(node);
             }
         }
     }
 
-    /// Frees a node that is in no list.
-    fn remove(&mut self, node: u32) {
-        let id = self.nodes.remove(node as usize).order.id;
-        self.ids.remove(&id);
+    /// Frees a node that is in no list, and returns its order.
+    #[inline]
+    fn remove(&mut self, node: u32) -> Order {
+        let order = self.nodes.remove(node as usize).order;
+        self.ids.remove(&order.id);
+        order
     }
 
     /// Appends a node to the list of its price.
     #[inline]
-    fn link(&mut self, side: u32, node: u32) {
-        let rank = rank(&self.nodes[node as usize].order);
+    fn link(&mut self, side: u32, node: u32, rank: u64) {
         let (number, at) = (rank / PAGE_PRICES, (rank % PAGE_PRICES) as usize);
         let pages = &mut self.sides[side as usize];
         let index = match pages.binary_search_by_key(&number, |(number, _)| *number) {
@@ -234,35 +248,26 @@ impl Books {
             }
         };
         let page = &mut self.pages[index as usize];
-        let (previous, next) = if page.occupied >> at & 1 == 0 {
-            page.occupied |= 1 << at;
-            page.oldest[at] = node;
-            (node, node)
-        } else {
-            let oldest = page.oldest[at];
-            let newest = std::mem::replace(&mut self.nodes[oldest as usize].previous, node);
-            self.nodes[newest as usize].next = node;
-            (newest, oldest)
-        };
+        // Whether the price has other orders is unpredictable, so a node that is alone is linked to itself by
+        // the same instructions.
+        let oldest = select_unpredictable(page.occupied >> at & 1 == 0, node, page.oldest[at]);
+        (page.oldest[at], page.occupied) = (oldest, page.occupied | 1 << at);
+        self.nodes[node as usize].previous = node;
+        let newest = std::mem::replace(&mut self.nodes[oldest as usize].previous, node);
+        self.nodes[newest as usize].next = node;
         let node = &mut self.nodes[node as usize];
-        (node.page, node.previous, node.next) = (index, previous, next);
+        (node.page, node.previous, node.next) = (index, newest, oldest);
     }
 
     /// Takes a node out of the list of its price.
     #[inline]
-    fn unlink(&mut self, node: u32) {
-        let Node { ref order, page: index, previous, next } = self.nodes[node as usize];
-        let rank = rank(order);
+    fn unlink(&mut self, node: u32, rank: u64) {
+        let Node { page: index, previous, next, .. } = self.nodes[node as usize];
         let (page, at) = (&mut self.pages[index as usize], (rank % PAGE_PRICES) as usize);
-        if next != node {
-            if page.oldest[at] == node {
-                page.oldest[at] = next;
-            }
-            self.nodes[previous as usize].next = next;
-            self.nodes[next as usize].previous = previous;
-            return;
-        }
-        page.occupied &= !(1 << at);
+        page.oldest[at] = select_unpredictable(page.oldest[at] == node, next, page.oldest[at]);
+        page.occupied &= !(u64::from(next == node) << at);
+        self.nodes[previous as usize].next = next;
+        self.nodes[next as usize].previous = previous;
         if page.occupied == 0 {
             let pages = &mut self.sides[page.side as usize];
             pages.remove(pages.partition_point(|(number, _)| *number < rank / PAGE_PRICES));

@@ -12,11 +12,15 @@ use crate::analytics::{Analytics, Figures};
 use crate::matching::Matching;
 use crate::message::{Command, Market, Symbol};
 use crate::migration::Opening;
-use crate::service::{Gate, Orders, OrdersService, RING_SLOTS};
+use crate::service::{Gate, Orders, OrdersService};
 use crate::storage::Storage;
 
 /// How long a call or a stop may take.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// A call has up to 64 commands, so a recovery replays at most 16 million commands.
+const CALLS_PER_SNAPSHOT: u64 = 250_000;
+/// How many calls, and how many outputs, may wait for the disk.
+const RING_SLOTS: usize = 1 << 14;
 
 /// A running exchange.
 #[derive(Debug)]
@@ -29,13 +33,14 @@ pub struct Exchange {
     pub figures: Arc<Mutex<BTreeMap<Symbol, Figures>>>,
 }
 
-/// Starts only the order path. `matching` is the state that the first command of the log meets.
+/// Starts only the order path. `matching` is the state before the first command of the log.
 ///
 /// # Errors
 /// Returns an error if the directory can't be used, or if the recovery fails.
 pub fn start_orders(directory: &Path, matching: Matching) -> Result<OrdersService, BoxError> {
-    let log = Options::new().ring(RING_SLOTS);
-    Ok(Orders { matching }.service().log(log).timeout(TIMEOUT).start(directory)?)
+    let service = Orders { matching }.service().timeout(TIMEOUT).snapshot_every(CALLS_PER_SNAPSHOT);
+    let stream = Options::new().ring(RING_SLOTS);
+    Ok(service.log(stream.clone()).outputs(stream).start(directory)?)
 }
 
 /// Returns a tool that replays the order path's log through this build.

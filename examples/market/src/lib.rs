@@ -22,3 +22,4 @@ pub mod risk;
 pub mod service;
 pub mod storage;
 mod tickets;
+pub mod totals;

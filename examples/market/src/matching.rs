@@ -12,6 +12,7 @@ use crate::message::client::{Action, Execution, Request, Ticket};
 use crate::message::{Command, Market, Order, Refusal, Reply, Symbol, Twap};
 use crate::risk::{Exposures, HIGH_EXPOSURE};
 use crate::tickets::{Tickets, report};
+use crate::totals::Totals;
 
 /// What matching needs from its surroundings. The service's context provides it.
 pub trait Venue {
@@ -36,7 +37,8 @@ pub struct Matching {
     pub exposures: Exposures,
     /// The id of the next order. A refused order also takes an id.
     pub next_id: u64,
-    /// The remaining parts of each large order, by the id of its first part, with the due time of the next part.
+    /// The remaining parts of each large order, by the id of its first part, with the due time of the next
+    /// part.
     pub twaps: BTreeMap<u64, (u64, Twap)>,
 }
 
@@ -44,18 +46,18 @@ pub struct Matching {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Accounts {
     /// Each account's position in each symbol. A negative position is short.
-    pub positions: BTreeMap<Symbol, BTreeMap<u32, i64>>,
+    pub positions: Totals<(Symbol, u32)>,
     /// The number of trades.
     pub trades: u64,
     tickets: Tickets,
 }
 
 impl Accounts {
+    #[inline(never)]
     fn settle(&mut self, fill: Fill<'_>, venue: &mut impl Venue) {
         let trade = fill.trade();
-        let positions = self.positions.entry(trade.symbol).or_default();
-        *positions.entry(trade.buyer).or_default() += trade.quantity as i64;
-        *positions.entry(trade.seller).or_default() -= trade.quantity as i64;
+        *self.positions.of((trade.symbol, trade.buyer)) += trade.quantity as i64;
+        *self.positions.of((trade.symbol, trade.seller)) -= trade.quantity as i64;
         self.trades += 1;
         let event = Execution::Fill { price: trade.price, quantity: trade.quantity };
         venue.emit(&Market::Trade(trade));
@@ -103,7 +105,7 @@ impl Matching {
                 self.twaps.iter().for_each(|(id, (due, _))| venue.set_timer(*id, *due));
                 Reply::default()
             }
-            (Command::Nothing, None) => Reply::default(),
+            (Command::Malformed, None) => refused(0, Refusal::Malformed),
         }
     }
 
@@ -138,7 +140,8 @@ impl Matching {
         self.trade(order, venue)
     }
 
-    /// Adds a quantity of an order to the account's exposure, and emits an alert if the exposure becomes high.
+    /// Adds a quantity of an order to the account's exposure, and emits an alert if the exposure becomes
+    /// high.
     #[inline]
     pub(crate) fn reserve(
         &mut self,
@@ -185,8 +188,12 @@ impl Matching {
 
     /// Places the next part of a large order, unless the large order was canceled.
     pub fn place_part(&mut self, id: u64, venue: &mut impl Venue) {
-        if let Some((_, twap)) = self.twaps.remove(&id) {
-            self.spread(id, &twap, venue);
+        if let Some((_, twap)) = self.twaps.remove(&id)
+            && let Some(refusal) = self.spread(id, &twap, venue).refusal
+        {
+            // No caller waits for this reply.
+            let reason = format!("a part of order {id} was refused: {refusal}");
+            venue.emit(&Market::Alert(twap.part.account, reason));
         }
     }
 

@@ -1,8 +1,9 @@
 //! Takes over the data of release 0.1, in which risk and matching were agents on the stream `stream`.
 //!
-//! The migration replays that stream, finishes the work that its agents had left, and writes the result to the
-//! file `opening`. That file is the initial state of the order path and of the analytics agent. It is written
-//! last and atomically, so a migration that is interrupted starts again. The old stream keeps its events.
+//! The migration replays that stream, finishes the work that its agents had left, and writes the result to
+//! the file `opening`. That file is the initial state of the order path and of the analytics agent. It is
+//! written last and atomically, so a migration that is interrupted starts again. The old stream keeps its
+//! events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -146,7 +147,7 @@ impl Replay {
             }
             Released::Accepted(order) => {
                 self.unchecked.pop_front();
-                matching.exposures.adjust(order.account, signed(&order, order.quantity));
+                *matching.exposures.0.of(order.account) += signed(&order, order.quantity);
                 self.trade(order);
             }
             Released::Refused(..) => drop(self.unchecked.pop_front()),
@@ -190,7 +191,11 @@ impl Replay {
             }
         }
         let matching = &mut self.opening.matching;
-        matching.twaps.retain(|_, (_, twap)| twap.parts > 0);
+        matching.twaps.retain(|_, (due, twap)| {
+            // The old stream's times may be ahead of this machine's clock.
+            *due = millis(SystemTime::now()).saturating_add(twap.pause).min(*due);
+            twap.parts > 0
+        });
         let mut orders: Vec<Order> = std::mem::take(&mut matching.books).into();
         for order in orders.iter_mut().filter(|order| order.id > u64::MAX - self.renumbered) {
             order.id = matching.next_id;

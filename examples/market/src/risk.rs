@@ -1,12 +1,10 @@
 //! The checks that an order must pass before it reaches the book.
 
-use std::collections::{BTreeMap, HashMap};
-
-use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 
 use crate::message::client::Action;
 use crate::message::{Command, MAX_EXPOSURE, MAX_PRICE, MAX_QUANTITY, Order, Refusal, Side, Symbol};
+use crate::totals::Totals;
 
 /// The exposure above which an account raises an alert.
 pub const HIGH_EXPOSURE: i64 = MAX_EXPOSURE / 5 * 4;
@@ -27,7 +25,8 @@ pub fn check(command: &Command) -> Result<(), Refusal> {
             Action::Replace => check_order(&request.order).and(check_limit_price(request.order.price)),
             Action::Cancel | Action::Status => Ok(()),
         },
-        Command::Nothing | Command::Cancel { .. } | Command::Trade(_) | Command::Resume => Ok(()),
+        Command::Malformed => Err(Refusal::Malformed),
+        Command::Cancel { .. } | Command::Trade(_) | Command::Resume => Ok(()),
     }
 }
 
@@ -54,8 +53,7 @@ fn check_limit_price(price: u64) -> Result<(), Refusal> {
 /// A cancel releases the order's unfilled quantity, which only the book knows. Therefore the matching stage
 /// owns this state, and the risk stage doesn't.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(from = "BTreeMap<u32, i64>", into = "BTreeMap<u32, i64>")]
-pub struct Exposures(HashMap<u32, i64, RandomState>);
+pub struct Exposures(pub Totals<u32>);
 
 impl Exposures {
     /// Adds a quantity of this order to the exposure of its account. Returns whether the exposure has just
@@ -65,7 +63,7 @@ impl Exposures {
     /// Returns an error, and adds nothing, if the exposure would grow beyond the limit.
     #[inline]
     pub fn reserve(&mut self, order: &Order, quantity: u64) -> Result<bool, Refusal> {
-        let exposure = self.0.entry(order.account).or_default();
+        let exposure = self.0.of(order.account);
         let (before, after) = (exposure.abs(), *exposure + signed(order, quantity));
         if after.abs() > MAX_EXPOSURE && after.abs() > before {
             return Err(Refusal::Exposure);
@@ -77,13 +75,7 @@ impl Exposures {
     /// Removes a quantity of this order that will never trade.
     #[inline]
     pub fn release(&mut self, order: &Order, quantity: u64) {
-        self.adjust(order.account, -signed(order, quantity));
-    }
-
-    /// Changes an account's exposure without checking the limit.
-    #[inline]
-    pub fn adjust(&mut self, account: u32, change: i64) {
-        *self.0.entry(account).or_default() += change;
+        *self.0.of(order.account) -= signed(order, quantity);
     }
 }
 
@@ -92,19 +84,6 @@ impl Exposures {
 #[must_use]
 pub fn signed(order: &Order, quantity: u64) -> i64 {
     if order.side == Side::Buy { quantity as i64 } else { -(quantity as i64) }
-}
-
-impl From<BTreeMap<u32, i64>> for Exposures {
-    fn from(sorted: BTreeMap<u32, i64>) -> Self {
-        Self(sorted.into_iter().collect())
-    }
-}
-
-/// Equal states must have equal snapshots, so the accounts are saved in sorted order.
-impl From<Exposures> for BTreeMap<u32, i64> {
-    fn from(exposures: Exposures) -> Self {
-        exposures.0.into_iter().collect()
-    }
 }
 
 #[cfg(test)]

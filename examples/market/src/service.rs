@@ -6,13 +6,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use disruptor_service::{BoxError, Context, Pending, State, disruptor};
 
 use crate::matching::{Matching, Venue};
+use crate::message::packet::{Replies, marshal, unmarshal};
 use crate::message::{Command, Market, Refusal, Reply};
 use crate::risk;
 
-/// The size of the log's ring, which limits the number of commands in flight.
-pub const RING_SLOTS: usize = 1 << 15;
-/// The number of commands that [`Gate::call_all`] sends together.
+/// The maximum number of commands in a packet. A full packet is about as large as an Ethernet frame.
+pub const MAX_PACKET_COMMANDS: usize = 64;
+/// [`Gate::call_all`] sends this many commands together, and keeps `MAX_BATCHES_IN_FLIGHT` such batches in
+/// flight.
 const BATCH_COMMANDS: usize = 2_048;
+const MAX_BATCHES_IN_FLIGHT: usize = 30;
 /// The version of the snapshot's format.
 const SNAPSHOT_FORMAT: u8 = 1;
 
@@ -20,44 +23,42 @@ const SNAPSHOT_FORMAT: u8 = 1;
 #[derive(Debug, Default)]
 pub struct Slot {
     /// The journaled bytes.
-    pub raw: Vec<u8>,
-    /// The decoded command, or `None` if the bytes are not a command.
-    pub command: Option<Command>,
-    /// The verdict of the risk stage.
-    pub refusal: Option<Refusal>,
+    pub packet: Vec<u8>,
+    /// The decoded commands.
+    pub commands: Vec<Command>,
+    /// The risk stage's verdict on each command.
+    pub refusals: Vec<Option<Refusal>>,
     /// What the caller gets.
-    pub reply: Reply,
+    pub replies: Replies,
 }
 
 disruptor! {
     /// The order path.
     pub struct Orders;
     event: Slot;
-    input: raw: Vec<u8>;
-    reply: reply: Reply;
-    unmarshal(&raw, &mut command) = unmarshal;
-    risk(&command, &mut refusal) = check;
-    matching(&command, &refusal, &mut reply, context) { state: Matching } = execute;
+    ring: 256;
+    input: packet: Vec<u8>;
+    reply: replies: Replies;
+    unmarshal(&packet, &mut commands) = unmarshal;
+    risk(&commands, &mut refusals) = check;
+    matching(&commands, &refusals, &mut replies, context) { state: Matching } = execute;
     < journal -> unmarshal + risk + matching >
 }
 
-/// Bytes that aren't a command are refused. An error would stop the service, and every replay after it.
-fn unmarshal(raw: &[u8], command: &mut Option<Command>) {
-    *command = postcard::from_bytes(raw).ok();
-}
-
-fn check(command: &Option<Command>, refusal: &mut Option<Refusal>) {
-    *refusal = command.as_ref().map_or(Some(Refusal::Malformed), |command| risk::check(command).err());
+// The service empties a slot's vectors before each call, and keeps their capacity.
+fn check(commands: &[Command], refusals: &mut Vec<Option<Refusal>>) {
+    refusals.extend(commands.iter().map(|command| risk::check(command).err()));
 }
 
 fn execute(
     matching: &mut Matching,
-    command: &Option<Command>,
-    refusal: &Option<Refusal>,
-    reply: &mut Reply,
+    commands: &[Command],
+    refusals: &[Option<Refusal>],
+    replies: &mut Replies,
     context: &mut Context,
 ) {
-    *reply = matching.execute(command.as_ref().unwrap_or(&Command::Nothing), *refusal, context);
+    let checked = commands.iter().zip(refusals);
+    replies.0.extend(checked.map(|(command, refusal)| matching.execute(command, *refusal, context)));
 }
 
 impl State for Matching {
@@ -96,15 +97,22 @@ impl Venue for Context {
 #[derive(Clone, Debug)]
 pub struct Gate {
     orders: OrdersService,
-    /// Buffers that are reused, so that encoding a command doesn't allocate.
-    encoded: Vec<Vec<u8>>,
+    packet_commands: usize,
+    /// Buffers that are reused, so that encoding doesn't allocate.
+    packets: Vec<Vec<u8>>,
 }
 
 impl Gate {
     /// Creates a gate for this service.
     #[must_use]
     pub fn new(orders: OrdersService) -> Self {
-        Self { orders, encoded: Vec::new() }
+        Self { orders, packet_commands: MAX_PACKET_COMMANDS, packets: Vec::new() }
+    }
+
+    /// Makes the gate send each command in its own call, which shows the service's cost per call.
+    #[must_use]
+    pub fn without_packing(self) -> Self {
+        Self { packet_commands: 1, ..self }
     }
 
     /// Submits a command, and returns its reply once the command is durable and executed.
@@ -112,20 +120,30 @@ impl Gate {
     /// # Errors
     /// Returns an error if the order path doesn't reply. The command may still have been executed.
     pub fn call(&mut self, command: &Command) -> Result<Reply, BoxError> {
-        Ok(self.orders.call(&postcard::to_stdvec(command)?)?.value)
+        Ok(self.send(std::slice::from_ref(command))?.wait()?.value[0].0[0])
     }
 
-    /// Submits a batch of commands without waiting for their replies.
+    /// Waits until the outputs of all commands that were answered before are in the output stream. The
+    /// service publishes outputs after it has replied, but before it handles a later call.
+    ///
+    /// # Errors
+    /// Fails like [`call`](Self::call).
+    pub fn flush_outputs(&self) -> Result<(), BoxError> {
+        Ok(self.orders.call(&Vec::new()).map(drop)?)
+    }
+
+    /// Submits commands without waiting for their replies. The gate never waits for a packet to fill up.
     ///
     /// # Errors
     /// Returns an error if the order path accepts no commands.
-    pub fn send(&mut self, commands: &[Command]) -> Result<Pending<Vec<Reply>>, BoxError> {
-        self.encoded.resize_with(self.encoded.len().max(commands.len()), Vec::new);
-        for (bytes, command) in self.encoded.iter_mut().zip(commands) {
-            bytes.clear();
-            *bytes = postcard::to_extend(command, std::mem::take(bytes))?;
+    pub fn send(&mut self, commands: &[Command]) -> Result<Pending<Vec<Replies>>, BoxError> {
+        let count = commands.len().div_ceil(self.packet_commands);
+        self.packets.resize_with(self.packets.len().max(count), Vec::new);
+        for (packet, commands) in self.packets.iter_mut().zip(commands.chunks(self.packet_commands)) {
+            packet.clear();
+            commands.iter().for_each(|command| marshal(command, packet));
         }
-        Ok(self.orders.send_batch(&self.encoded[..commands.len()])?)
+        Ok(self.orders.send_batch(&self.packets[..count])?)
     }
 
     /// Submits commands with several batches in flight, and waits for all replies. Returns the number of
@@ -134,13 +152,13 @@ impl Gate {
     /// # Errors
     /// Fails like [`call`](Self::call).
     pub fn call_all(&mut self, commands: &[Command]) -> Result<usize, BoxError> {
-        let refused = |pending: Pending<Vec<Reply>>| -> Result<usize, BoxError> {
-            Ok(pending.wait()?.value.iter().filter(|reply| reply.refusal.is_some()).count())
+        let refused = |pending: Pending<Vec<Replies>>| -> Result<usize, BoxError> {
+            let replies = pending.wait()?.value;
+            Ok(replies.iter().flat_map(|replies| &replies.0).filter(|reply| reply.refusal.is_some()).count())
         };
         let (mut in_flight, mut count) = (VecDeque::new(), 0);
         for batch in commands.chunks(BATCH_COMMANDS) {
-            // The ring also needs room for the service's own entries.
-            if (in_flight.len() + 1) * BATCH_COMMANDS >= RING_SLOTS {
+            if in_flight.len() == MAX_BATCHES_IN_FLIGHT {
                 count += in_flight.pop_front().map_or(Ok(0), refused)?;
             }
             in_flight.push_back(self.send(batch)?);

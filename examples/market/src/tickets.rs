@@ -1,7 +1,7 @@
 //! The orders of FIX clients, under the ids that the clients chose.
 //!
-//! The tickets are part of the matching stage's state. They therefore survive a crash together with the books,
-//! and every change to an order produces its report exactly once.
+//! The tickets are part of the matching stage's state. They therefore survive a crash together with the
+//! books, and every change to an order produces its report exactly once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -121,5 +121,26 @@ impl Tickets {
                 self.ids.remove(&key);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_ids_of_finished_orders_are_forgotten() {
+        let mut tickets = Tickets::default();
+        let request = |id: u64| Request { client_id: id.to_string(), ..Request::default() };
+        let order = |id| Order { id, quantity: 1, ..Order::default() };
+        (0..3).for_each(|id| drop(tickets.open(&request(id), order(id))));
+        tickets.update(&order(1), Execution::Replaced, Some("7"));
+        tickets.update(&order(2), Execution::Canceled, None);
+        let known = |tickets: &Tickets| [0, 1, 7, 2].map(|id| tickets.check_id(&request(id)).is_err());
+        (2..MAX_RETIRED_IDS).for_each(|_| tickets.retire(Key::default(), 9));
+        assert_eq!(known(&tickets), [true; 4]);
+        (0..2).for_each(|_| tickets.retire(Key::default(), 9));
+        assert_eq!(known(&tickets), [true, false, true, false]);
+        assert!(tickets.by_id.keys().eq(&[0, 1]));
     }
 }

@@ -4,6 +4,7 @@
 //! new variants at the end, and never change an existing variant.
 
 pub mod client;
+pub mod packet;
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,15 +16,15 @@ use serde::{Deserialize, Serialize, Serializer, de};
 pub const MAX_QUANTITY: u64 = 10_000;
 /// The highest price of an order, in hundredths.
 pub const MAX_PRICE: u64 = 1_000_000_000_000;
-/// The largest exposure of an account: its position plus its resting orders, where selling counts as negative.
+/// The largest exposure of an account: its position plus its resting orders, where selling counts as
+/// negative.
 pub const MAX_EXPOSURE: i64 = 1_000_000;
 
 /// An input of the order path.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// Changes nothing. A slot holds this value before its first command.
-    #[default]
-    Nothing,
+    /// Stands for bytes that are not a command.
+    Malformed,
     /// A new order. The exchange assigns its id.
     New(Order),
     /// Removes a resting order. The id of a large order also cancels the parts that aren't placed yet.
@@ -53,7 +54,7 @@ pub enum Command {
 }
 
 /// The result of a command.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
     /// The order's id.
     pub id: u64,
@@ -123,25 +124,17 @@ pub enum Market {
     Report(Box<client::Report>),
 }
 
-macro_rules! stored_with_postcard {
-    ($($name:ty),*) => {$(
-        impl Encode for $name {
-            #[inline]
-            fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
-                with_postcard(self, into)
-            }
-        }
-
-        impl Decode for $name {
-            #[inline]
-            fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-                from_postcard(self, bytes)
-            }
-        }
-    )*};
+impl Encode for Market {
+    fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+        with_postcard(self, into)
+    }
 }
 
-stored_with_postcard!(Command, Reply, Market);
+impl Decode for Market {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
+        from_postcard(self, bytes)
+    }
+}
 
 /// An order. Prices are in hundredths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -8,6 +8,9 @@ use market::feed::Mix;
 use market::message::{Command, Order, Side, Trade};
 use proptest::prelude::*;
 
+/// These prices are at the edges of pages, and 0 makes a market order.
+const PRICES: &[u64] = &[0, 1, 62, 63, 64, 65, 127, 128, 900, u64::MAX];
+
 /// Matches against the best-priced resting order, taking the oldest first.
 fn naive(resting: &mut Vec<Order>, mut order: Order) -> Vec<Trade> {
     let mut trades = Vec::new();
@@ -41,10 +44,8 @@ proptest! {
 
     #[test]
     fn the_books_trade_cancel_and_move_like_naive_books(
-        // The prices are at the edges of pages, and 0 is a market order.
         steps in prop::collection::vec(
-            (0..8, any::<[bool; 2]>(), prop::sample::select(&[0, 1, 62, 63, 64, 65, 127, 128, 900, u64::MAX][..]),
-                1_u64..20, 0_u32..2, 1_u64..12),
+            (0..8, any::<[bool; 2]>(), prop::sample::select(PRICES), 1_u64..20, 0_u32..2, 1_u64..12),
             0..150,
         ),
     ) {

@@ -63,10 +63,9 @@ impl Client {
         self.expect(expected)
     }
 
-    fn log_out(mut self) -> u64 {
+    fn log_out(mut self) {
         self.ask("35=5", &["35=5"]);
         assert_eq!(self.read(), "");
-        self.next
     }
 }
 
@@ -79,9 +78,11 @@ fn orders_are_filled_replaced_and_canceled_with_a_report_for_each_change() {
     within("a trading session", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let (_exchange, [port, ..]) = serve(scratch.path());
-        let (mut seller, mut buyer) = (Client::connect(port, "../A", 1), Client::connect(port, "B", 1));
-        seller.ask(LOGON, &["35=A"]);
-        buyer.ask(LOGON, &["35=A"]);
+        let [mut seller, mut buyer] = ["../A", "B"].map(|name| {
+            let mut client = Client::connect(port, name, 1);
+            client.ask(LOGON, &["35=A"]);
+            client
+        });
         assert!(scratch.path().join("fix/%2E%2E%2FA").exists());
         seller.ask(&order("s1", 2, 2, "10"), &["150=0|39=0|37=0|11=s1|151=2"]);
         seller.ask(&order("s2", 2, 10, "10.03"), &["150=0|37=1"]);
@@ -108,7 +109,9 @@ fn orders_are_filled_replaced_and_canceled_with_a_report_for_each_change() {
         seller.expect(&["11=s3|150=F|39=2|14=5"]);
         buyer.ask("35=D|11=b6|1=7|55=ACME|54=1|38=1|40=1", &["150=0", "150=4"]);
         seller.ask(&order("s4", 2, 1, "12"), &["150=0"]);
-        seller.ask("35=F|11=s5|41=s4|55=ACME|54=2", &["150=4|39=4|11=s5|41=s4|151=0"]);
+        // The response to a request precedes the response to a Logout that follows immediately.
+        seller.send("35=F|11=s5|41=s4|55=ACME|54=2");
+        seller.ask("35=5", &["150=4|39=4|11=s5|41=s4|151=0", "35=5"]);
     });
 }
 
@@ -174,7 +177,7 @@ fn a_resent_order_that_was_already_journaled_is_not_executed_again() {
         let (_exchange, [port, ..]) = serve(scratch.path());
         let mut client = Client::connect(port, "A", 5);
         client.ask(LOGON, &["35=A", "35=2|7=2|16=0", "150=0|11=a|37=0"]);
-        let resent = "43=Y|122=20260105-09:00:00";
+        let resent = "43=Y|122=20200105-09:00:00";
         client.next = 2;
         client.send("35=4|43=Y|123=Y|36=3");
         client.send(&format!("{}|{resent}", order("a", 2, 5, "10")));
@@ -223,6 +226,8 @@ fn a_script_without_sending_times_gets_one_response_for_each_request() {
         assert_eq!(client.read(), "");
         let mut client = Client::connect(port, "ME", 1);
         client.write("35=A|49=ME|34=1|");
-        client.expect(&["35=A|34=1"]);
+        client.write("35=H|49=ME|34=2|37=0|");
+        client.socket.get_ref().shutdown(std::net::Shutdown::Write).expect("half closed");
+        client.expect(&["35=A|34=1", "150=I|151=2"]);
     });
 }

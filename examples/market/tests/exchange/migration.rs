@@ -19,9 +19,9 @@ CORE         125       15172   304.47    0.000190              42
 DUNE         178       23805   400.64    0.000186              50
 ";
 
-/// The program of commit 63fbeac wrote this directory. It first ran `--orders 400`. With `--serve`, it then got
-/// an order to buy 2 SLOW, and a large order to sell 4 times 5 SLOW. It was killed after the second part, before
-/// its storage agent had written the trade.
+/// The program of commit 63fbeac wrote this directory. It first ran `--orders 400`. With `--serve`, it then
+/// got an order to buy 2 SLOW, and a large order to sell 4 times 5 SLOW. It was killed after the second part,
+/// before its storage agent had written the trade.
 #[test]
 fn the_data_of_the_released_exchange_continues() {
     within("a migration", || {

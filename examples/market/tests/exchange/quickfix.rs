@@ -1,5 +1,5 @@
-//! A session with QuickFIX, which checks every message against its FIX 4.4 dictionary. `.ci/run fix` builds the
-//! client in `tests/quickfix`, and runs this test.
+//! A session with QuickFIX, which checks every message against its FIX 4.4 dictionary. `.ci/run fix` builds
+//! the client in `tests/quickfix`, and runs this test.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;

@@ -37,7 +37,7 @@ class Client : public FIX::Application, public FIX::LogFactory, public FIX::Null
   void onLogout(Id) override { print("logout"); }
   void toAdmin(FIX::Message&, Id) override {}
   void toApp(FIX::Message&, Id) noexcept override {}
-  void fromAdmin(const FIX::Message& message, Id) noexcept override { print("received " + message.toString()); }
+  void fromAdmin(const FIX::Message& message, Id id) noexcept override { fromApp(message, id); }
   void fromApp(const FIX::Message& message, Id) noexcept override { print("received " + message.toString()); }
 
   FIX::Log* create() override { return this; }
@@ -52,7 +52,8 @@ FIX::Message parse(const std::string& text) {
   std::istringstream fields(text);
   for (std::string field; std::getline(fields, field, '|');) {
     const int tag = std::stoi(field);
-    FIX::FieldMap& part = FIX::Message::isHeaderField(tag) ? message.getHeader() : static_cast<FIX::FieldMap&>(message);
+    FIX::FieldMap& body = message;
+    FIX::FieldMap& part = FIX::Message::isHeaderField(tag) ? message.getHeader() : body;
     part.setField(tag, field.substr(field.find('=') + 1));
   }
   return message;
@@ -70,8 +71,8 @@ int main(int count, char** arguments) {
   std::stringstream text;
   text << "[DEFAULT]\nConnectionType=initiator\nReconnectInterval=1\nStartTime=00:00:00\nEndTime=00:00:00\n"
        << "HeartBtInt=3600\nLogonTimeout=3600\nLogoutTimeout=3600\n"
-       << "SocketConnectHost=127.0.0.1\nSocketConnectPort=" << arguments[1] << "\nFileStorePath=" << arguments[2]
-       << "\nUseDataDictionary=Y\nDataDictionary=" << arguments[3]
+       << "SocketConnectHost=127.0.0.1\nSocketConnectPort=" << arguments[1]
+       << "\nFileStorePath=" << arguments[2] << "\nUseDataDictionary=Y\nDataDictionary=" << arguments[3]
        << "\n[SESSION]\nBeginString=FIX.4.4\nSenderCompID=QUICKFIX\nTargetCompID=MARKET\n";
   const FIX::SessionSettings settings(text);
   Client client;

@@ -1,8 +1,8 @@
 //! A FIX 4.4 acceptor. This file has the connection's threads; the protocol is in [`session`].
 //!
-//! Three rules make a session survive a crash. A message is stored before it is sent. A position is stored only
-//! after the requests below that position are durable. The order path recognizes a resent request that it has
-//! already executed.
+//! Three rules make a session survive a crash. A message is stored before it is sent. A position is stored
+//! only after the requests below that position are durable. The order path recognizes a resent request that
+//! it has already executed.
 
 mod orders;
 pub mod session;
@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use disruptor_engine::{BoxError, Consumer, Sequence, Start, Stream};
+use disruptor_engine::{BoxError, Consumer, Event, Sequence, Start, Stream};
 
 use self::session::{Logon, Now, Position, Record, Session, Step};
 use self::store::Store;
@@ -127,27 +127,66 @@ impl Connection<'_> {
         thread::Builder::new()
             .name("fix-reports".to_owned())
             .spawn(move || follow(reports, &client, &sender))?;
-        let result = self.converse(&mut session, &mut store);
+        let result = self.converse(&mut session, &mut store, outputs);
         stopper.stop();
         result
     }
 
-    fn converse(&mut self, session: &mut Session, store: &mut Store) -> Result<String, BoxError> {
+    fn converse(
+        &mut self,
+        session: &mut Session,
+        store: &mut Store,
+        outputs: &Stream,
+    ) -> Result<String, BoxError> {
         while session.end().is_none() && !self.is_disconnected {
             let first = self.inputs.recv_timeout(TICK).ok();
+            let batch: Vec<_> =
+                first.into_iter().chain(self.inputs.try_iter()).take(MAX_BATCH_INPUTS).collect();
             let now = self.now();
-            for input in first.into_iter().chain(self.inputs.try_iter()).take(MAX_BATCH_INPUTS) {
+            for input in batch {
+                self.is_disconnected |= matches!(input, Input::Disconnected);
                 match input {
-                    Input::Received(received) => session.receive(&received, now),
+                    Input::Received(received) => {
+                        if received.as_ref().is_ok_and(|message| message.get(35) == Some("5")) {
+                            self.catch_up(session, store, outputs, now)?;
+                        }
+                        session.receive(&received, now);
+                    }
                     Input::Output(sequence, report) => session.pass(sequence, report.as_deref(), now),
                     Input::Unavailable(reason) => session.log_out(reason),
-                    Input::Disconnected => self.is_disconnected = true,
+                    // A script may close its side of the connection, and then read the responses.
+                    Input::Disconnected if session.is_minimal() => {
+                        self.catch_up(session, store, outputs, now)?
+                    }
+                    Input::Disconnected => {}
                 }
             }
             session.tick(now);
             self.perform(session, store)?;
         }
         Ok(session.end().unwrap_or("the client disconnected without a Logout").to_owned())
+    }
+
+    /// Passes the reports for all requests so far to the session, so that a client gets them before it
+    /// leaves.
+    fn catch_up(
+        &mut self,
+        session: &mut Session,
+        store: &mut Store,
+        outputs: &Stream,
+        now: Now,
+    ) -> Result<(), BoxError> {
+        self.perform(session, store)?;
+        self.gate.flush_outputs()?;
+        let (mut events, end) =
+            (outputs.consumer(Start::At(session.position().next_output)), outputs.next_sequence());
+        while session.position().next_output < end
+            && session.end().is_none()
+            && let Some(event) = events.next_within(WRITE_TIMEOUT)?
+        {
+            session.pass(event.sequence, report_for(session.client(), &event)?.as_deref(), now);
+        }
+        Ok(())
     }
 
     /// Carries out the session's pending steps.
@@ -222,14 +261,18 @@ fn read(mut socket: TcpStream, inputs: &SyncSender<Input>) {
     _ = inputs.send(Input::Disconnected);
 }
 
+fn report_for(client: &str, output: &Event<'_>) -> Result<Option<Box<Report>>, BoxError> {
+    Ok(match output.decode_payload()? {
+        Market::Report(report) if report.ticket.session == client => Some(report),
+        _ => None,
+    })
+}
+
 /// Finds the client's reports among the outputs, until the consumer is stopped.
 fn follow(mut outputs: Consumer, client: &str, inputs: &SyncSender<Input>) {
     let mut forward = || -> Result<(), BoxError> {
         while let Some(event) = outputs.next()? {
-            let report = match event.decode_payload()? {
-                Market::Report(report) if report.ticket.session == client => Some(report),
-                _ => None,
-            };
+            let report = report_for(client, &event)?;
             if report.is_some() || event.sequence % POSITION_INTERVAL == 0 {
                 inputs.send(Input::Output(event.sequence, report)).map_err(|_| "the connection has ended")?;
             }

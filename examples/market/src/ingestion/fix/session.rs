@@ -200,6 +200,18 @@ impl Session {
         session
     }
 
+    /// Returns the client's SenderCompID.
+    #[must_use]
+    pub fn client(&self) -> &str {
+        &self.logon.client
+    }
+
+    /// Whether the client is a simple script, whose Logon had no SendingTime.
+    #[must_use]
+    pub fn is_minimal(&self) -> bool {
+        self.logon.is_minimal
+    }
+
     /// Returns the session's current position.
     #[must_use]
     pub fn position(&self) -> Position {
@@ -235,7 +247,7 @@ impl Session {
 
     /// Passes an output of the order path, and sends its report if the output is a report for this client.
     pub fn pass(&mut self, output: Sequence, report: Option<&Report>, now: Now) {
-        if self.end.is_some() {
+        if self.end.is_some() || output < self.position.next_output {
             return;
         }
         (self.position.next_output, self.now) = (output + 1, now);
@@ -249,7 +261,8 @@ impl Session {
         }
     }
 
-    /// Sends a Heartbeat or a TestRequest if one is due, and ends the session of a client that doesn't respond.
+    /// Sends a Heartbeat or a TestRequest if one is due, and ends the session of a client that doesn't
+    /// respond.
     pub fn tick(&mut self, now: Now) {
         self.now = now;
         let interval = self.interval();

@@ -1,7 +1,8 @@
 //! The journal of one FIX session.
 //!
 //! Each event is an outbound message together with the session's position after that message. The last event
-//! therefore restores the session, and the message with a given MsgSeqNum is at a known distance from the end.
+//! therefore restores the session, and the message with a given MsgSeqNum is at a known distance from the
+//! end.
 
 use std::fmt::Write as _;
 use std::io::Write;

@@ -1,7 +1,5 @@
 //! What must hold for any bytes from a FIX client. `fuzz/targets/fix.rs` also uses this file.
 
-use std::collections::BTreeMap;
-
 use market::ingestion::fix::session::{Logon, Now, Session, Step};
 use market::ingestion::fix::wire::{Decoder, Garbled, Message};
 use market::matching::{Matching, Venue};
@@ -98,8 +96,9 @@ pub(crate) fn check(input: &[u8]) -> u64 {
     }
 
     // An account's exposure is its position plus its resting orders.
-    let mut rest = BTreeMap::from(matching.exposures.clone());
-    let positions = matching.accounts.positions.values().flatten().map(|(account, own)| (*account, *own));
+    let mut rest = matching.exposures.0.sorted();
+    let positions =
+        matching.accounts.positions.sorted().into_iter().map(|((_, account), own)| (account, own));
     let resting = matching.books.orders().map(|order| (order.account, risk::signed(order, order.quantity)));
     positions.chain(resting).for_each(|(account, quantity)| *rest.entry(account).or_default() -= quantity);
     assert!(rest.values().all(|rest| *rest == 0), "{rest:?}");

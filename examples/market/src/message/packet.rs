@@ -1,0 +1,152 @@
+//! The input and the reply of the order path.
+//!
+//! A call carries a packet: the commands that its gate had ready, one after the other. The service's work for
+//! each call is then shared by those commands. New orders, cancels and moves have a fixed layout that begins
+//! with a letter. All other commands use postcard, and begin with their variant's number.
+
+use disruptor_journal::{BoxError, Decode, Encode, Encoder};
+
+use super::{Command, Order, Reply, Side, Symbol};
+
+const BUY: u8 = b'B';
+const SELL: u8 = b'S';
+const CANCEL: u8 = b'C';
+const MOVE: u8 = b'M';
+
+/// Appends a command to a packet. A new order's `id` and `filled` are left out, because the exchange sets
+/// them.
+#[inline]
+pub fn marshal(command: &Command, packet: &mut Vec<u8>) {
+    match *command {
+        Command::New(Order { account, symbol, side, price, quantity, time, .. }) => {
+            let letter = if side == Side::Buy { BUY } else { SELL };
+            put(packet, letter, account, [u64::from_le_bytes(symbol.0), price, quantity, time]);
+        }
+        Command::Cancel { id, account } => put(packet, CANCEL, account, [id]),
+        Command::Move { id, account, price } => put(packet, MOVE, account, [id, price]),
+        _ => drop(postcard::to_io(command, packet).expect("every command can be encoded")),
+    }
+}
+
+#[inline]
+fn put<const N: usize>(packet: &mut Vec<u8>, letter: u8, account: u32, numbers: [u64; N]) {
+    packet.push(letter);
+    packet.extend_from_slice(&account.to_le_bytes());
+    packet.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+}
+
+/// Decodes the commands of a packet. [`Command::Malformed`] stands for a rest that can't be decoded, because
+/// an error would stop the service, and every replay after that.
+pub fn unmarshal(mut packet: &[u8], commands: &mut Vec<Command>) {
+    while !packet.is_empty() {
+        if take_command(&mut packet, commands).is_none() {
+            return commands.push(Command::Malformed);
+        }
+    }
+}
+
+#[inline]
+fn take_command(bytes: &mut &[u8], commands: &mut Vec<Command>) -> Option<()> {
+    let letter = bytes[0];
+    if !matches!(letter, BUY | SELL | CANCEL | MOVE) {
+        let (command, rest) = postcard::take_from_bytes(bytes).ok()?;
+        commands.push(command);
+        *bytes = rest;
+        return Some(());
+    }
+    *bytes = &bytes[1..];
+    let account = u32::from_le_bytes(take(bytes)?);
+    let mut number = || take(bytes).map(u64::from_le_bytes);
+    match letter {
+        MOVE => commands.push(Command::Move { account, id: number()?, price: number()? }),
+        CANCEL => commands.push(Command::Cancel { account, id: number()? }),
+        _ => {
+            let symbol = Some(Symbol(number()?.to_le_bytes())).filter(|symbol| symbol.0.is_ascii())?;
+            let side = if letter == BUY { Side::Buy } else { Side::Sell };
+            let (price, quantity, time) = (number()?, number()?, number()?);
+            commands.push(Command::New(Order {
+                id: 0,
+                account,
+                symbol,
+                side,
+                price,
+                quantity,
+                time,
+                filled: 0,
+            }));
+        }
+    }
+    Some(())
+}
+
+#[inline]
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}
+
+/// The replies to the commands of a packet, in the order of the commands.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replies(pub Vec<Reply>);
+
+/// The service encodes every reply, to compare its hash in a replay. So replies have a fixed layout, too.
+impl Encode for Replies {
+    fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
+        for Reply { id, filled, resting, refusal } in &self.0 {
+            let mut bytes = [refusal.map_or(u8::MAX, |refusal| refusal as u8); 25];
+            bytes[..24].copy_from_slice([*id, *filled, *resting].map(u64::to_le_bytes).as_flattened());
+            into.put(&bytes);
+        }
+        Ok(())
+    }
+}
+
+impl Decode for Replies {
+    fn decode(&mut self, mut bytes: &[u8]) -> Result<(), BoxError> {
+        self.0.clear();
+        while !bytes.is_empty() {
+            let mut number = || take(&mut bytes).map(u64::from_le_bytes).ok_or("a reply is incomplete");
+            let (id, filled, resting) = (number()?, number()?, number()?);
+            let refusal = match take(&mut bytes).ok_or("a reply is incomplete")? {
+                [u8::MAX] => None,
+                variant => Some(postcard::from_bytes(&variant)?),
+            };
+            self.0.push(Reply { id, filled, resting, refusal });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use disruptor_journal::EncodeBuffer;
+
+    use super::*;
+    use crate::message::Refusal;
+
+    #[test]
+    fn packets_and_replies_are_read_back_and_an_incomplete_command_is_malformed() {
+        let mut commands = vec![
+            Command::Cancel { id: u64::MAX, account: 2 },
+            Command::New(Order { side: Side::Sell, price: 5, quantity: 6, time: 7, ..Order::default() }),
+            Command::Resume,
+            Command::Move { id: 3, account: 4, price: 5 },
+        ];
+        let mut packet = Vec::new();
+        commands.iter().for_each(|command| marshal(command, &mut packet));
+        let read = |packet: &[u8]| {
+            let mut commands = Vec::new();
+            unmarshal(packet, &mut commands);
+            commands
+        };
+        assert_eq!(read(&packet), commands);
+        commands[3] = Command::Malformed;
+        assert_eq!(read(&packet[..packet.len() - 1]), commands);
+
+        let refused = Reply { id: 1, filled: 2, resting: 3, refusal: Some(Refusal::TooLate) };
+        let (replies, mut decoded) = (Replies(vec![refused, Reply::default()]), Replies::default());
+        decoded.decode(EncodeBuffer::new().encode(&replies).expect("encoded")).expect("decoded");
+        assert_eq!(decoded, replies);
+    }
+}
