@@ -38,6 +38,9 @@ const MAX_DEFAULT_THREADS: usize = 8;
 /// raises no alert, and a long one can be monitored.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
+/// How long a thread for blocking requests outlives its last request.
+const SPARE_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A server answers requests after this time at the latest, even if it is still opening its first pipelines.
 const MAX_START_DELAY: Duration = Duration::from_millis(500);
 
@@ -135,6 +138,7 @@ impl Server {
         let runtime = runtime::Builder::new_multi_thread()
             .worker_threads(threads.max(1))
             .thread_name("http")
+            .thread_keep_alive(SPARE_THREAD_TIMEOUT)
             .enable_all()
             .build()
             .map_err(Error::Start)?;

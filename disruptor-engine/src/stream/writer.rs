@@ -91,6 +91,10 @@ const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
+/// The stack size of a stream's threads. They run no recursive code, and the default of 2 MiB would count
+/// against a limit such as `ulimit -d`.
+const STACK_BYTES: usize = 512 << 10;
+
 /// Why a ring has stopped without a failure.
 pub(super) enum Stopped {
     Closed,
@@ -187,7 +191,9 @@ impl StreamCore {
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Self>) + Send + 'static,
     ) -> Result<(), Error> {
-        let named = |name: &str| (thread::Builder::new().name(name.to_owned()), Arc::clone(self));
+        let named = |name: &str| {
+            (thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES), Arc::clone(self))
+        };
         let ((thread, core), generation) = (named("stream-timers"), self.timers.generation());
         let timers = thread.spawn(move || timer::run(&core, generation)).map_err(Error::Thread)?;
         let (thread, core) = named("stream");
@@ -214,7 +220,7 @@ impl StreamCore {
             _memory: self.options.memory.charge(Use::Pipelines, self.options.running_bytes()),
         };
         let mut builder = Builder::multi(self.options.ring, Slot::new);
-        builder.name("stream");
+        builder.name("stream").stack_size(STACK_BYTES);
         self.options.wait.apply(&mut builder);
         builder.handle_events_with([Stage::new("journal", write)]);
         let failed = |error: &dyn fmt::Display| Error::Thread(std::io::Error::other(error.to_string()));

@@ -24,6 +24,9 @@ use crate::storage;
 /// How many files of removed segments are kept for recycling.
 const MAX_SPARES: usize = 2;
 
+/// The helper runs no recursive code, and a program may have thousands of journals.
+const STACK_BYTES: usize = 512 << 10;
+
 /// A request to the helper.
 enum Task {
     /// Create the next segment immediately, with at least this many bytes.
@@ -111,7 +114,7 @@ impl Helper {
             failed: false,
             ended: false,
         };
-        let thread = thread::Builder::new().name("journal-helper".to_owned());
+        let thread = thread::Builder::new().name("journal-helper".to_owned()).stack_size(STACK_BYTES);
         let thread =
             thread.spawn(move || work.run(&tasks)).map_err(|error| Error::Helper(error.to_string()))?;
         Ok(Self { line: Some(HelperHandle(line)), ready, thread: Some(thread) })

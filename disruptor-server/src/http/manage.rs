@@ -96,7 +96,9 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
 pub(super) async fn create(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, Failure> {
     let refused = |problems| Failure::problems(StatusCode::UNPROCESSABLE_ENTITY, problems);
     let definition = read_definition(&body, &app.pipelines.kinds()).map_err(refused)?;
-    let created = blocking(move || app.pipelines.create(definition)).await??;
+    let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
+    let pipelines = std::sync::Arc::clone(&app.pipelines);
+    let created = blocking(move || pipelines.create(definition)).await??;
     let (status, hosted) = match created {
         Created::New(hosted) => (StatusCode::CREATED, hosted),
         Created::Known(hosted) => (StatusCode::OK, hosted),

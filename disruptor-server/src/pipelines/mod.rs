@@ -14,6 +14,7 @@ use std::{fs, io};
 
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Options, Stream, system};
+use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::directory_lock::DirectoryLock;
@@ -34,6 +35,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many pipelines stop their stages at the same time when the server stops. Each stage of an idle
 /// pipeline needs a thread to stop.
 const CLOSED_TOGETHER: usize = 64;
+
+/// The number of permits of [`Pipelines::creations`].
+const MAX_CREATIONS: usize = 16;
 
 fn needs_cluster() -> Problem {
     Problem::new("the pipeline is replicated, but this server isn't part of a cluster")
@@ -125,6 +129,9 @@ pub(crate) struct Pipelines {
     failed: Mutex<BTreeMap<String, Vec<Problem>>>,
     /// Held while a pipeline is created or deleted.
     changes: Mutex<()>,
+    /// Limits the requests that wait on a thread to create a pipeline. A burst of such requests would
+    /// otherwise occupy all threads that other blocking requests need.
+    pub(crate) creations: Semaphore,
     /// The cluster to which the server belongs.
     cluster: OnceLock<Weak<dyn Replicated>>,
 }
@@ -160,6 +167,7 @@ impl Pipelines {
             capacity: Capacity::claim(),
             failed: Mutex::default(),
             changes: Mutex::default(),
+            creations: Semaphore::new(MAX_CREATIONS),
             cluster: OnceLock::new(),
         })
     }

@@ -118,7 +118,11 @@ impl Pipelines {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| {
                 let directory = self.directory.join(name);
-                let is_replica = Pipeline::exists(&directory) && is_replica(&directory);
+                // The cluster may still create a replica in a directory that has no definition yet.
+                if !Pipeline::exists(&directory) {
+                    return false;
+                }
+                let is_replica = is_replica(&directory);
                 if is_replica {
                     self.fail(name, vec![needs_cluster()]);
                 }
