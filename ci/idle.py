@@ -21,8 +21,8 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 
 PIPELINES = "/api/v1/disruptor"
 IDLE_SECONDS = 10
@@ -34,6 +34,7 @@ class Server:
     """A `disruptor serve` on a free loopback port."""
 
     def __init__(self, program: str, data: Path) -> None:
+        """Start the server, and wait for its first response."""
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             self.port: int = probe.getsockname()[1]
@@ -48,6 +49,7 @@ class Server:
         self.start_seconds = time.monotonic() - began
 
     def answers(self) -> bool:
+        """Return whether the server responds."""
         try:
             self.call("GET", "/health")
         except OSError:
@@ -55,42 +57,46 @@ class Server:
             return False
         return True
 
-    def call(self, method: str, path: str, body: object = None) -> Any:
-        """Sends a request on this thread's connection. Exits unless the request succeeds."""
+    def call(self, method: str, path: str, body: object = None) -> bytes:
+        """Send a request on this thread's connection. Exit unless the request succeeds."""
         if not hasattr(self.local, "connection"):
             self.local.connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=300)
         connection = self.local.connection
         data = None if body is None else json.dumps(body).encode()
         connection.request(method, path, data, {"Content-Type": "application/json"})
         response = connection.getresponse()
-        text = response.read()
-        if response.status >= 300:
+        text: bytes = response.read()
+        if response.status >= HTTPStatus.BAD_REQUEST:
             sys.exit(f"{method} {path}: {response.status} {text.decode()}")
-        return json.loads(text)
+        return text
 
     def publish(self, number: int) -> float:
-        """Publishes an event, and returns the milliseconds until its acknowledgement."""
+        """Publish an event, and return the milliseconds until its acknowledgement."""
         began = time.monotonic()
         self.call("POST", f"{PIPELINES}/tenant-{number}/events", {"amount": 1})
         return (time.monotonic() - began) * 1e3
 
     def reconnect(self) -> None:
+        """Open a new connection, because the server closes unused connections."""
         self.local = threading.local()
         self.call("GET", "/health")
 
     def status(self, key: str) -> int:
+        """Return a number from the status file of the process."""
         lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(f"{key}:"))
 
     def cpu_seconds(self) -> float:
+        """Return the CPU time that the server has used."""
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def files(self) -> int:
+        """Return the number of open files."""
         return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
 
     def stop(self, how: signal.Signals) -> float:
-        """Stops the server, and returns how many seconds that took."""
+        """Stop the server, and return how many seconds that took."""
         began = time.monotonic()
         self.process.send_signal(how)
         self.process.wait()
@@ -101,9 +107,11 @@ class Report:
     """Prints figures, and remembers whether all of them have met their targets."""
 
     def __init__(self) -> None:
+        """Start without a missed target."""
         self.has_passed = True
 
     def show(self, name: str, value: float, target: float | None = None) -> None:
+        """Print a figure, and compare it with its maximum."""
         is_met = target is None or value <= target
         self.has_passed &= is_met
         note = "" if target is None else f"  (at most {target:g}{'' if is_met else ': MISSED'})"
@@ -111,7 +119,7 @@ class Report:
 
 
 def burst(report: Report, server: Server, name: str, count: int, request: Callable[[int], object]) -> None:
-    """Sends one request for each pipeline, from several clients at once."""
+    """Send one request for each pipeline, from several clients at once."""
     began, threads = time.monotonic(), 0
     with ThreadPoolExecutor(CLIENTS) as clients:
         for number, _ in enumerate(clients.map(request, range(count))):
@@ -123,6 +131,7 @@ def burst(report: Report, server: Server, name: str, count: int, request: Callab
 
 
 def measure_idle(report: Report, server: Server, name: str, count: int) -> None:
+    """Let the pipelines go idle, and show what the server still uses."""
     time.sleep(IDLE_SECONDS)
     report.show(f"{name}: MiB", server.status("VmRSS") / 1024, 200 * max(count / 1000, 1))
     report.show(f"{name}: threads", server.status("Threads"), 100)
@@ -131,10 +140,10 @@ def measure_idle(report: Report, server: Server, name: str, count: int) -> None:
 
 
 def check_handled(server: Server, events: int) -> None:
-    """Waits until the filters have handled all events. Exits if the pipelines have other events."""
+    """Wait until the filters have handled all events. Exit if the pipelines have other events."""
     deadline = time.monotonic() + 60
     while True:
-        statuses = server.call("GET", PIPELINES)
+        statuses = json.loads(server.call("GET", PIPELINES))
         found = sum(it["events"] for it in statuses), sum(it["stages"][0]["position"] for it in statuses)
         if found == (events, events):
             return
@@ -144,6 +153,7 @@ def check_handled(server: Server, events: int) -> None:
 
 
 def measure(program: str, data: Path, count: int) -> bool:
+    """Run all measurements, and return whether they have met their targets."""
     report, server = Report(), Server(program, data)
     try:
 
@@ -186,6 +196,7 @@ def measure(program: str, data: Path, count: int) -> bool:
 
 
 def main() -> None:
+    """Measure the program that the command line names."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", help="the path of `disruptor`")
     parser.add_argument("--pipelines", type=int, default=1000)
