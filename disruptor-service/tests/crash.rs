@@ -86,7 +86,13 @@ fn child() {
     }
 }
 
+/// Turns a failed assertion into an error, so that the harness names the step.
 fn check(run: &Run) -> Result<(), String> {
+    std::panic::catch_unwind(|| recover(run))
+        .unwrap_or_else(|_| Err("the service differs from the model".into()))
+}
+
+fn recover(run: &Run) -> Result<(), String> {
     let (sender, effects) = std::sync::mpsc::channel();
     let bank = start(&run.directory, move |sequence| sender.send(sequence).expect("the test receives"));
     let answers = check_against_the_model(&bank, |_| {});
