@@ -344,6 +344,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         next,
     };
     let shared = Arc::new(Shared::new(next));
+    shared.keep_from(options.keep_from);
     shared.set_progress(Some(ProgressFile::open(directory, survey.journal)?));
     let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
     Ok(Recovered {

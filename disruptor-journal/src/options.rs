@@ -44,6 +44,7 @@ pub struct Options {
     pub(crate) segment_size: u64,
     pub(crate) retention: Retention,
     pub(crate) keep_at_most: u64,
+    pub(crate) keep_from: Sequence,
     pub(crate) first_sequence: Sequence,
     pub(crate) snapshots_kept: usize,
     pub(crate) check: Check,
@@ -60,6 +61,7 @@ impl Default for Options {
             segment_size: 256 << 20,
             retention: Retention::default(),
             keep_at_most: u64::MAX,
+            keep_from: Sequence::MAX,
             first_sequence: 0,
             snapshots_kept: 2,
             check: Check::default(),
@@ -111,6 +113,14 @@ impl Options {
     #[must_use]
     pub fn retention(mut self, retention: Retention) -> Self {
         self.retention = retention;
+        self
+    }
+
+    /// Retention keeps the events from this sequence on, until [`Tail::keep_from`](crate::Tail::keep_from) is
+    /// called. Opening a journal may start a new segment, which applies retention before a tail exists.
+    #[must_use]
+    pub fn keep_from(mut self, sequence: Sequence) -> Self {
+        self.keep_from = sequence;
         self
     }
 

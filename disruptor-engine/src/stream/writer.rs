@@ -163,6 +163,8 @@ fn journal_options(options: &Options) -> disruptor_journal::Options {
         .first_sequence(options.first_sequence)
         .retention(options.retention)
         .keep_at_most(options.keep_at_most)
+        // The positions of the consumers are only read once the journal is open.
+        .keep_from(0)
         .check(disruptor_journal::Check::Tail)
 }
 

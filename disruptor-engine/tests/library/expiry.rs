@@ -20,3 +20,21 @@ fn events_of_a_quiet_stream_expire_once_they_are_handled() {
         until("the event to expire", || stream.first_sequence().expect("a journal") > sequence);
     }
 }
+
+#[test]
+fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+    // The sizes vary, so that some of the starts find no room in the last segment.
+    for round in 0..60 {
+        let stream = options().open(scratch.path()).expect("opened");
+        stream.position("behind", 0).expect("a position");
+        assert_eq!(stream.first_sequence().expect("readable"), 0, "round {round}");
+        stream
+            .publisher()
+            .publish(&*"x".repeat(3_000 + round * 13))
+            .expect("published")
+            .wait()
+            .expect("committed");
+    }
+}
