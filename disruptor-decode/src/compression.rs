@@ -23,8 +23,8 @@ const CONTAINERS: [(&[u8], &str); 9] = [
 /// The memory of a decompressor, besides the window of zstd.
 const STATE_BYTES: usize = 512 << 10;
 
-/// The window that is assumed if a zstd frame's header straddles two reads. Levels up to 19 use no more.
-const USUAL_WINDOW_BYTES: u64 = 8 << 20;
+/// The size of the shortest header of a zstd frame. The window size ends there.
+const MIN_HEADER_BYTES: u64 = 6;
 
 /// Returns the name of the container whose magic number begins these bytes.
 #[inline]
@@ -98,7 +98,7 @@ impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Gzip<R, F> {
 /// Returns the window size from the header of a zstd frame (RFC 8878, section 3.1.1.1), or `None` if the
 /// window is the frame's whole content.
 fn window_bytes(head: &[u8]) -> Option<u64> {
-    let [_, _, _, _, descriptor, window, ..] = *head else { return Some(USUAL_WINDOW_BYTES) };
+    let [_, _, _, _, descriptor, window, ..] = *head else { return None };
     let base = 1_u64 << (10 + (window >> 3));
     (descriptor & 0x20 == 0).then_some(base + base / 8 * u64::from(window & 7))
 }
@@ -115,8 +115,10 @@ impl<R: Read, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
     /// Begins the next frame. Returns false at the end.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
-            let window = window_bytes(self.source.buffer());
-            match self.decoder.init(&mut self.source) {
+            let mut head = Vec::new();
+            self.source.by_ref().take(MIN_HEADER_BYTES).read_to_end(&mut head)?;
+            let window = window_bytes(&head);
+            match self.decoder.init(head.as_slice().chain(&mut self.source)) {
                 Ok(()) => {
                     // The content's size is 0 if the header doesn't state it.
                     let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);

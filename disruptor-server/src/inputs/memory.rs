@@ -66,12 +66,15 @@ pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decomp
     let mut buffers = Buffers::default();
     decompress_with(source, move |bytes| {
         if bytes > max_bytes {
-            return Err(io::Error::other(format!(
-                "decompressing needs {} MiB, and the memory budget allows {} MiB; raise `server.memory`, or \
+            return Err(io::Error::new(
+                io::ErrorKind::OutOfMemory,
+                format!(
+                    "decompressing needs {} MiB, and the memory budget allows {} MiB; raise `server.memory`, or \
                  compress without `--long` and `--ultra`",
-                bytes >> 20,
-                max_bytes >> 20,
-            )));
+                    bytes >> 20,
+                    max_bytes >> 20,
+                ),
+            ));
         }
         buffers.resize(bytes);
         Ok(())

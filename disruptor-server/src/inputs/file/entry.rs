@@ -148,7 +148,9 @@ impl Entry {
         if self.cache.fingerprint.get().is_none() {
             let content = self.open()?;
             let fingerprint = match content.fingerprint(self.version.size, u64::MAX) {
-                Err(error) if error.raw_os_error().is_some() => return Err(error),
+                Err(error) if error.raw_os_error().is_some() || error.kind() == ErrorKind::OutOfMemory => {
+                    return Err(error);
+                }
                 result => result.map_err(|error| format!("the archive is damaged or incomplete: {error}")),
             };
             self.cache.fingerprint.get_or_init(|| fingerprint);
