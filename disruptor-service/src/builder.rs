@@ -73,6 +73,14 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
+    /// Skips the input with this sequence without trying it first, because the input ends the process or never
+    /// finishes. The skip is stored, so remove this call after one start. Never force a skip of a call that has
+    /// been answered.
+    pub fn force_skip(mut self, sequence: Sequence) -> Self {
+        self.config.forced_skips.push(sequence);
+        self
+    }
+
     /// If the replay diverges at this sequence, [accepts](Service::accept_divergence) the divergence.
     pub fn accept_divergence(mut self, sequence: Sequence) -> Self {
         self.config.accepted_divergences.push(sequence);

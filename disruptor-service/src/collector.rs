@@ -156,6 +156,8 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::ENTRY) {
             self.finish_entry(header.sequence, 0);
             self.work += i64::from(header.has(Header::TICK));
+        } else {
+            self.callers.fail_lost();
         }
         if header.has(Header::HASHES) {
             let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();

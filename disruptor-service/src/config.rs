@@ -15,6 +15,7 @@ pub(crate) struct Config {
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
     pub(crate) skips: Vec<Sequence>,
+    pub(crate) forced_skips: Vec<Sequence>,
     /// The stages that this process may run, or `None` for all that have a handler.
     pub(crate) only_stages: Option<Vec<String>>,
     /// Where the stage processes find this process.
@@ -34,6 +35,7 @@ impl Default for Config {
             ignores_snapshots: false,
             new_stages: Vec::new(),
             skips: Vec::new(),
+            forced_skips: Vec::new(),
             only_stages: None,
             directory: None,
             #[cfg(all(feature = "processes", target_os = "linux"))]

@@ -49,6 +49,18 @@ impl Decisions {
         log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
     }
 
+    /// Records skips of these inputs, unless they are already skipped or aren't in the log.
+    pub(crate) fn force_skips(mut self, log: &Stream, sequences: &[Sequence]) -> Result<Self, Failure> {
+        for &sequence in sequences {
+            if (0..log.next_sequence()).contains(&sequence) && !self.skipped_inputs().contains(&sequence) {
+                let reason = "the operator forced the skip".to_owned();
+                self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });
+                self.save(log)?;
+            }
+        }
+        Ok(self)
+    }
+
     /// Returns the sequences of the skipped inputs, in ascending order.
     pub(crate) fn skipped_inputs(&self) -> Vec<Sequence> {
         let inputs = self.skips.iter().filter(|skip| skip.kind == FailureKind::Input);

@@ -84,6 +84,14 @@ impl<R> Callers<R> {
         self.new.drain(..).chain(self.retries.drain(..)).for_each(|caller| caller.fail(error.clone()));
     }
 
+    /// Fails the callers whose calls a disk failure has lost.
+    pub(crate) fn fail_lost(&mut self) {
+        while self.new.back().is_some_and(|last| last.receipt.is_lost()) {
+            self.new.pop_back().expect("the queue isn't empty").fail(CallError::lost());
+        }
+        self.retries.extract_if(.., |it| it.receipt.is_lost()).for_each(|it| it.fail(CallError::lost()));
+    }
+
     fn push(&mut self, caller: Caller<R>) {
         // A sequence is only used twice if a disk failure has lost its first call.
         while self.new.back().is_some_and(|last| last.receipt.sequence() >= caller.next) {
@@ -201,6 +209,11 @@ impl<R> Gate<R> {
         let mut inner = lock(&self.inner);
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         Ok(log.try_publish(kind.map_or(message, |kind| message.kind(kind)))?)
+    }
+
+    /// Returns true, once, if a disk failure has lost the last call.
+    pub(crate) fn take_loss(&self) -> bool {
+        lock(&self.inner).last.take_if(|last| last.is_lost()).is_some()
     }
 
     /// Moves all registered callers to the collector's list.

@@ -16,6 +16,7 @@
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
 //! | `processes` | stages in other processes, with the feature `processes` |
 
+mod abort;
 mod builder;
 mod collector;
 mod config;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::{Fatal, HandlerResult};
 
+use crate::abort;
 use crate::context::Context;
 use crate::failure::{Failure, FailureKind};
 use crate::fields::Fields;
@@ -72,7 +73,7 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
-        attempt(call).map_err(|reason| {
+        attempt(|| abort::at(header.sequence, call)).map_err(|reason| {
             stop(
                 &self.ports,
                 Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
@@ -109,7 +110,9 @@ impl<S: State> Stateful<S> {
             self.handle_other();
             return Ok(());
         }
-        if let Err(reason) = attempt(|| call(&mut self.state, &mut self.context)) {
+        if let Err(reason) =
+            attempt(|| abort::at(header.sequence, || call(&mut self.state, &mut self.context)))
+        {
             return Err(self.fail(FailureKind::Input, reason));
         }
         if self.context.has_changes {

@@ -72,6 +72,7 @@ impl<D: Declaration> Wiring<D> {
         decisions: Decisions,
         max_output_bytes: usize,
     ) -> Self {
+        crate::abort::install_hook();
         let new_stages = config.new_stages.clone();
         let (collector, elsewhere, role) = (None, Vec::new(), Role::Alone);
         Self { ports, first, states, new_stages, decisions, max_output_bytes, collector, elsewhere, role }

@@ -145,9 +145,11 @@ fn the_service_continues_after_the_disk_of_its_log_or_its_outputs_was_full() {
                 }
                 let failing = if stream == "log" { bank.log() } else { bank.outputs() }.expect("attached");
                 fail(&directory, "frame.write.before", 0, ENOSPC);
-                drop(bank.request().id(&format!("{number:0>900}")).send(&command(number)));
+                let pending = bank.request().id(&format!("{number:0>900}")).send(&command(number));
                 until("the disk has failed", || failing.unavailable().is_some());
                 mend(&directory);
+                // A lost call fails without waiting for its deadline, which is an hour away.
+                assert!(pending.and_then(|pending| pending.wait()).is_err() || stream == "outputs");
             });
         });
     }

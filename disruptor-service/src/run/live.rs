@@ -168,6 +168,10 @@ impl<D: Declaration> Run<D> {
 
     /// Does the leader's periodic work. Returns how long to sleep.
     fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
+        if self.shared.gate.take_loss() {
+            // The marker makes the collector fail the lost calls, even if no further entry arrives.
+            self.handle.send_marker();
+        }
         self.request_snapshot();
         if self.checkpoint.0.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;

@@ -41,7 +41,9 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
             (current.status.phase, current.status.failure) = (Phase::Recovering, None);
             current.status.recoveries += 1;
         });
-        let decisions = Decisions::load(&streams.log);
+        // A later run must not skip a call that has been given the sequence in the meantime.
+        let forced = std::mem::take(&mut lock(&shared.commands).forced_skips);
+        let decisions = Decisions::load(&streams.log).and_then(|it| it.force_skips(&streams.log, &forced));
         let started = decisions.clone().and_then(|decisions| recover::start(shared, streams, decisions));
         let Err(failure) = started.and_then(|run| run.supervise(&mut backoff)) else { return };
         if failure.kind == FailureKind::Process {

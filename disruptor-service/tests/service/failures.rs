@@ -60,6 +60,17 @@ fn a_skip_holds_in_every_later_replay_even_after_a_fix() {
 }
 
 #[test]
+fn a_forced_skip_needs_no_failure_and_ignores_sequences_beyond_the_log() {
+    let scratch = poisoned();
+    let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
+    for builder in [fixed().force_skip(1).force_skip(1_000), fixed()] {
+        let bank = builder.start(&scratch).expect("recovered");
+        assert_eq!((outputs(&bank), bank.status().skips.len()), (vec!["1=5".into(), "1=11".into()], 1));
+        crash(bank);
+    }
+}
+
+#[test]
 fn a_running_service_skips_and_tells_the_retry() {
     let scratch = tempfile::tempdir().expect("a directory");
     let bank = bank().start(&scratch).expect("started");

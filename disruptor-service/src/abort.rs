@@ -1,0 +1,41 @@
+//! Names the sequence of a panic in a program that is built with `panic = "abort"`. Such a program can't catch
+//! the panic, so a hook prints the sequence before the process ends. In other programs, this does nothing.
+
+use std::cell::Cell;
+use std::io::{self, Write};
+use std::sync::Once;
+
+use disruptor_journal::Sequence;
+
+thread_local! {
+    static SEQUENCE: Cell<Option<Sequence>> = const { Cell::new(None) };
+}
+
+/// Runs the user's code for the input with this sequence.
+#[inline(always)]
+pub(crate) fn at<T>(sequence: Sequence, call: impl FnOnce() -> T) -> T {
+    if !cfg!(panic = "abort") {
+        return call();
+    }
+    SEQUENCE.set(Some(sequence));
+    let result = call();
+    SEQUENCE.set(None);
+    result
+}
+
+pub(crate) fn install_hook() {
+    static INSTALLED: Once = Once::new();
+    if !cfg!(panic = "abort") {
+        return;
+    }
+    INSTALLED.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            previous(panic);
+            if let Some(sequence) = SEQUENCE.get() {
+                let hint = format!("deploy a fix, or skip that input with `force_skip({sequence})`");
+                drop(writeln!(io::stderr(), "the service stopped at sequence {sequence}: {hint}"));
+            }
+        }));
+    });
+}
