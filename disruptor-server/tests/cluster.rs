@@ -150,7 +150,7 @@ fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
         let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< count >"}"#;
         call(servers[A], "POST /api/v1/disruptor", &[], definition).expect(201);
         let stage =
-            |server| call(server, &format!("GET {ORDERS}"), &[], "").json()["status"]["stages"][0].take();
+            |server| call(server, &format!("GET {ORDERS}"), &[], "").json()["status"]["stages"][0].clone();
         for (events, leader) in (1..).zip([A, B, A, B]) {
             let server = servers[leader];
             until("the server has the pipeline", || stage(server)["position"] == events - 1);

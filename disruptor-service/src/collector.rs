@@ -109,7 +109,7 @@ impl<D: Declaration> Collector<D> {
             self.setup.replies.push(sequence, bytes);
         }
         let hash = hashes::add(0, bytes);
-        self.finish_entry(sequence, hash);
+        self.finish_entry(header, hash);
         self.work += 1;
         while let Some(caller) = self.callers.new.front_mut().filter(|caller| caller.next <= sequence) {
             if caller.next == sequence && caller.receipt.sequence() > sequence {
@@ -128,14 +128,15 @@ impl<D: Declaration> Collector<D> {
 
     /// Collects an entry's outputs, and stores the entry's hash.
     #[inline(always)]
-    fn finish_entry(&mut self, sequence: Sequence, hash: u64) {
-        let hash = if self.next_output <= sequence { self.collect_outputs(sequence, hash) } else { hash };
+    fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, hash: u64) {
+        let hash =
+            if self.next_output <= sequence { self.collect_outputs(sequence, time, hash) } else { hash };
         self.hashes.push(sequence, hash);
     }
 
     /// Takes outputs in the order of the workers, so that every replay writes them in the same order.
     #[inline(never)]
-    fn collect_outputs(&mut self, sequence: Sequence, mut hash: u64) -> u64 {
+    fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
         self.next_output = Sequence::MAX;
         for (bytes, offset) in &mut self.inboxes {
             while let Some((output, length)) = Output::decode(&bytes[*offset..]) {
@@ -144,7 +145,7 @@ impl<D: Declaration> Collector<D> {
                     break;
                 }
                 hash = hashes::add(hash, &bytes[*offset..*offset + length]);
-                self.setup.writer.add(output);
+                self.setup.writer.add(output, time);
                 *offset += length;
             }
         }
@@ -154,7 +155,7 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::ENTRY) {
-            self.finish_entry(header.sequence, 0);
+            self.finish_entry(header, 0);
             self.work += i64::from(header.has(Header::TICK));
         } else {
             self.callers.fail_lost();

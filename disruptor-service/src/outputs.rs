@@ -13,6 +13,7 @@ use disruptor_journal::Sequence;
 
 use crate::failure::Failure;
 use crate::fields::Fields;
+use crate::sync;
 
 const CAUSATION_PREFIX: &str = "input:";
 
@@ -135,6 +136,7 @@ pub(crate) struct OutputWriter {
 
 #[derive(Debug)]
 struct Staged {
+    time: u64,
     key: Option<Range<usize>>,
     causation: Range<usize>,
     payload: Range<usize>,
@@ -146,9 +148,10 @@ impl OutputWriter {
         Self { publisher, written, produced, receipt: None, texts, payloads, staged }
     }
 
-    /// Counts an output, and stages it unless the stream already has it.
+    /// Counts an output, and stages it unless the stream already has it. `time` is the time of the output's
+    /// entry, so that the output is the same on every replica.
     #[inline]
-    pub(crate) fn add(&mut self, output: Output<'_>) {
+    pub(crate) fn add(&mut self, output: Output<'_>, time: u64) {
         let Produced { count, last: (sequence, index) } = self.produced;
         let index = if sequence == output.sequence { index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: (output.sequence, index) };
@@ -167,7 +170,7 @@ impl OutputWriter {
         texts.push_str(digits.format(index));
         let payload = self.payloads.len()..self.payloads.len() + output.payload.len();
         self.payloads.extend_from_slice(output.payload);
-        self.staged.push(Staged { key, causation: start..texts.len(), payload });
+        self.staged.push(Staged { time, key, causation: start..texts.len(), payload });
     }
 
     /// Publishes the staged outputs. Returns true if there were any.
@@ -175,9 +178,10 @@ impl OutputWriter {
         if self.staged.is_empty() {
             return Ok(false);
         }
-        let messages = self.staged.iter().map(|Staged { key, causation, payload }| {
-            let message =
-                Message::new(&self.payloads[payload.clone()]).causation(&self.texts[causation.clone()]);
+        let messages = self.staged.iter().map(|Staged { time, key, causation, payload }| {
+            let message = Message::new(&self.payloads[payload.clone()])
+                .causation(&self.texts[causation.clone()])
+                .time(sync::time(*time));
             key.clone().map_or(message, |key| message.key(&self.texts[key]))
         });
         // After a gap, a replay would take the missing outputs for written ones.

@@ -37,6 +37,16 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
             assert_eq!(trio.total(node, &last), BONUS + 8);
             assert_eq!(trio.outputs(node, 4), [(0, 5), (1, 7), (2, BONUS + 7), (3, BONUS + 8)]);
         }
+
+        // A reader continues on another server.
+        let read = |node, query, headers: &[&str]| {
+            trio.request(node, &format!("GET {OUTPUTS}/events{query}"), headers, "")
+        };
+        let events = read(0, "?from=0&limit=3", &["Accept: text/event-stream"]).expect(200);
+        let id =
+            events.text().lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id");
+        let rest = read(2, "", &[&format!("Last-Event-ID: {id}")]).expect(200).lines();
+        assert_eq!(rest.iter().map(|event| &event["sequence"]).collect::<Vec<_>>(), [3]);
     });
 }
 

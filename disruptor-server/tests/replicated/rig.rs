@@ -118,8 +118,10 @@ impl Trio {
 
     pub(super) fn start(&mut self, node: usize) {
         let gossip = self.gossip.map(|port| format!("127.0.0.1:{port}"));
-        let cluster =
+        let mut cluster =
             json!({"node": NODES[node], "bind": gossip[node], "seeds": gossip, "nats": [self.nats.url()]});
+        // The tests need a stable leader, also on a busy machine.
+        cluster["lease"] = "3s".into();
         self.start_with(node, json!({"cluster": cluster}));
     }
 
@@ -169,7 +171,7 @@ impl Trio {
         self.delivered.lock().expect("no panic").clone()
     }
 
-    fn request(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
+    pub(super) fn request(&self, node: usize, request: &str, headers: &[&str], body: &str) -> Answer {
         crate::call(self.servers[node].as_ref().expect("it runs").address(), request, headers, body)
     }
 

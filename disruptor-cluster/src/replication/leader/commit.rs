@@ -90,10 +90,14 @@ impl Leading<'_> {
 
     /// Hands over if this node's disk has failed or its host isn't ready, and another node can take over.
     pub(super) fn check_fitness(&mut self) {
-        let host = &self.node.host;
+        let not_ready = self.node.host.readiness().reason();
+        if not_ready.is_none() {
+            self.was_ready = Instant::now();
+        }
+        // The standbys' hosts may be about to fail for the same reason, so give them time to report that.
+        let not_ready = not_ready.filter(|_| self.was_ready.elapsed() >= self.node.lease() * 2 / 3);
         if self.end.is_none()
-            && let Some(reason) =
-                self.stream.unavailable().or_else(|| host.problem()).or_else(|| host.readiness().reason())
+            && let Some(reason) = self.stream.unavailable().or_else(|| self.node.host.problem()).or(not_ready)
             && let Some(successor) = self.voters.successor(self.node.lease(), Instant::now())
         {
             self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));

@@ -112,6 +112,8 @@ struct Leading<'a> {
     has_begun: bool,
     is_serving: bool,
     has_handed_over: bool,
+    /// When the host was last seen to be ready.
+    was_ready: Instant,
     notes: NoteWatch,
     /// How many saved notes have been added to the backlog, and how many have been sent from it.
     gathered_notes: u64,
@@ -177,6 +179,7 @@ impl Node {
             has_begun: false,
             is_serving: false,
             has_handed_over: false,
+            was_ready: now,
             notes,
             gathered_notes: 0,
             sent_notes: 0,

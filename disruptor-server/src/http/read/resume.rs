@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
-use disruptor_api::Code;
+use disruptor_api::{Code, ServicePhase};
 use disruptor_engine::Sequence;
 
 use crate::http::Shared;
@@ -76,12 +76,16 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result<(), Failure> {
         let stream = hosted.pipeline.stream();
-        let is_other = if self.instance.zip(hosted.instance).is_some_and(|(read, own)| read.contradicts(own))
-        {
+        // Each replica of a service has its own instance of the outputs pipeline, with the same events.
+        let cluster = app.cluster.as_ref();
+        let service = hosted.pipeline.spec().service.as_deref();
+        let service = service.filter(|it| *it != name && cluster.is_some_and(|cluster| cluster.has(it)));
+        let instances = self.instance.zip(hosted.instance).filter(|_| service.is_none());
+        let is_other = if instances.is_some_and(|(read, own)| read.contradicts(own)) {
             true
         } else if self.sequence < stream.committed() {
             self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time))
-        } else if let Some(leader) = Leader::find(app, name, headers).await? {
+        } else if let Some(leader) = Leader::find(app, service.unwrap_or(name), headers).await? {
             // This replica may simply lag behind the replica that the reader used before.
             let request =
                 Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
@@ -93,7 +97,7 @@ impl LastEvent {
                 return Err(Failure::later(format!("the leader can't confirm event {}", self.sequence)));
             }
             status == StatusCode::GONE
-        } else if self.sequence < stream.next_sequence() {
+        } else if self.sequence < stream.next_sequence() || service.is_some_and(|it| is_behind(app, it)) {
             return Err(Failure::later(format!("event {} isn't committed here yet", self.sequence)));
         } else {
             true
@@ -106,4 +110,10 @@ impl LastEvent {
             .code(Code::PipelineReplaced)
             .help("read the new pipeline from its first event"))
     }
+}
+
+/// Whether a service on this server may still produce outputs that another replica already has.
+fn is_behind(app: &Shared, service: &str) -> bool {
+    let status = app.pipelines.kinds().services.get(service).map(|host| host.status());
+    status.is_none_or(|it| it.phase != ServicePhase::Live || it.processed < it.committed)
 }
