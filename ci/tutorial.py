@@ -20,7 +20,7 @@ DONE = "<command done>\n"
 
 def steps(page: str) -> Iterator[tuple[str, str]]:
     """Yield each command with its expected output."""
-    for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
+    for language, block in re.findall(r"^```([\w,]*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
         if language == "sh":
             yield block, ""
         elif language == "console":

@@ -7,7 +7,6 @@ use serde_json::Value;
 
 /// The response to a call or a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Reply<T = Value> {
     /// For a call, the sequence of its input in the service's log. For a query, the sequence of the last log
@@ -41,6 +40,9 @@ pub struct ServiceStatus {
     /// The range of the log that the service is replaying. Absent unless the service is recovering.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// The stages that run in other processes, and whose process is missing. The recovery waits for them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_stages: Vec<String>,
     /// The latest snapshot that this server has loaded or written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<ServiceSnapshot>,

@@ -156,7 +156,8 @@ impl Http {
     pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
         // A cluster request must reach this particular server, such as the server that is being promoted.
-        let is_local = call.path.ends_with("/service/restart");
+        let is_local =
+            ["/service/restart", "/service/accept-divergence"].iter().any(|it| call.path.ends_with(it));
         let is_for_leader = call.method != "GET" && !call.path.starts_with("/api/v1/cluster") && !is_local;
         let known = if is_for_leader { leader().clone() } else { None };
         let was_known = known.is_some();

@@ -14,8 +14,18 @@ use crate::client;
 use crate::failure::{Code, Failure};
 use crate::output::{confirm, duration, plain, show, write_data};
 
-const FIELDS: &[&str] =
-    &["name", "phase", "processed", "committed", "version", "timers", "recovered", "skips", "outputs"];
+const FIELDS: &[&str] = &[
+    "name",
+    "phase",
+    "processed",
+    "committed",
+    "version",
+    "timers",
+    "recovered",
+    "missing_stages",
+    "skips",
+    "outputs",
+];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {

@@ -317,6 +317,15 @@ impl FromRequest<Shared> for Payload {
 mod tests {
     use super::*;
 
+    #[test]
+    fn every_reference_in_the_openapi_document_has_a_schema() {
+        let text = openapi();
+        let document: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        for reference in text.split("\"$ref\": \"#").skip(1).filter_map(|rest| rest.split('"').next()) {
+            assert!(document.pointer(reference).is_some(), "{reference}");
+        }
+    }
+
     /// Regenerate the file with `UPDATE=1 cargo test -p disruptor-server openapi`.
     #[test]
     fn openapi_document_in_the_repository_is_current() {

@@ -122,6 +122,7 @@ impl ServiceHost {
                 to,
                 progress: replayed.clamp(0.0, 1.0)
             })),
+            missing_stages: status.missing_stages.iter().map(ToString::to_string).collect::<Vec<_>>(),
             snapshot: status.snapshot.map(|it| build!(ServiceSnapshot {
                 sequence: it.next,
                 bytes: it.bytes as u64,
@@ -193,6 +194,10 @@ impl ServiceHost {
 fn outage(status: &ServiceStatus) -> Option<String> {
     match (&status.failure, status.recovery) {
         (Some(failure), _) => Some(failure.reason.clone()),
+        _ if !status.missing_stages.is_empty() => Some(format!(
+            "the service is waiting for the processes that run `{}`",
+            status.missing_stages.join("`, `")
+        )),
         (_, Some(recovery)) => {
             let percent = (recovery.progress * 100.0).floor();
             Some(format!("the service is recovering, and has completed {percent} % of its replay"))

@@ -239,7 +239,8 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
             ] {
                 assert_eq!(code(curl(address, path, body)), (409, "owned_by_service".into()), "{path}");
             }
-            let definition = json!({"name": name, "inputs": {"lines": {"stdin": {}}}}).to_string();
+            let definition =
+                json!({"name": name, "inputs": {"lines": {"tcp": {"bind": "127.0.0.1:0"}}}}).to_string();
             let changed = call(address, &format!("PUT {url}"), &[], definition.as_bytes());
             assert!(
                 changed.status == 422 && changed.text().contains("only the service"),

@@ -77,3 +77,6 @@ fn main() -> std::process::ExitCode {
         .query(|ledger: &Ledger, query: Query| BTreeMap::from([("balance", ledger.balance(&query.account))]));
     Server::builder().service("ledger", bank).main()
 }
+
+#[cfg(test)]
+mod simulation;

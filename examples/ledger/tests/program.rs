@@ -72,6 +72,16 @@ fn transfers_follow_the_rules_and_survive_a_kill() {
     let outputs = || ledger.1.outputs().read().events::<Value>().count();
     testkit::until("the outputs", || outputs() >= 7);
     assert_eq!(outputs(), 7);
+
+    let replay = |more: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ledger"));
+        let output = command.args(["replay", "--data"]).arg(scratch.path()).args(more).output().expect("run");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    };
+    replay(&[]);
+    let state = replay(&["--state-at", &first.sequence.to_string()]);
+    assert!(state.contains(r#""anna":0"#) && state.contains(r#""ben":7"#), "{state}");
 }
 
 #[test]

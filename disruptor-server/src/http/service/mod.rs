@@ -11,11 +11,11 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
-use disruptor_api::{Code, Reply};
+use disruptor_api::Code;
 use disruptor_engine::PublishError;
 use disruptor_service::{CallError, FailureKind};
 use serde::Deserialize;
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
 use super::body::read_all;
 use super::forward::Caller;
@@ -59,6 +59,17 @@ pub(super) struct QueryOptions {
     /// Wait until the state includes the call with this sequence. Use it to read your own writes from a standby.
     #[param(required = false)]
     after: Option<i64>,
+}
+
+/// The response to a call or a query.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "this is only the schema of `disruptor_api::Reply`, which is generic")]
+struct Reply {
+    /// For a call, the sequence of its input in the service's log. For a query, the sequence of the last log
+    /// entry that the state includes, or -1 if the log is empty.
+    sequence: i64,
+    /// The service's reply, which can be any JSON value.
+    reply: serde_json::Value,
 }
 
 /// The header for retrying a call safely.
