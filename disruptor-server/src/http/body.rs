@@ -165,8 +165,7 @@ impl<'a> BodyMemory<'a> {
             .as_ref()
             .map_or_else(|it| it.has_code(Code::MemoryFull) || it.has_code(Code::TooLarge), Option::is_none)
         {
-            self.charge(0);
-            Box::pin(discard(body, max_bytes.saturating_mul(2), pause)).await;
+            Box::pin(self.discard(body)).await;
         }
         read
     }
@@ -205,6 +204,19 @@ impl<'a> BodyMemory<'a> {
         whole.shrink_to_fit();
         self.charge(COPIES * whole.len());
         Ok(Some(whole.into()))
+    }
+
+    /// Releases the memory, and discards the rest of a refused body. Many clients send the whole body before
+    /// they read the response, and would otherwise see only a broken connection.
+    pub(super) async fn discard(&mut self, mut body: Body) {
+        self.charge(0);
+        let (limits, mut pace, mut bytes) = (&self.app.settings().limits, Pace::default(), 0);
+        while bytes / 2 < limits.request.0
+            && let Some(Ok(Some(part))) =
+                pace.next_part(&mut body, limits.pause.0, |bytes| bytes < MIN_DISCARDED_BYTES).await
+        {
+            bytes += part.len() as u64;
+        }
     }
 
     /// Makes a body keep this memory reserved until the body is dropped.
@@ -274,18 +286,6 @@ pub(super) async fn read_all<'a>(
             .help(help)
     })?;
     Ok((body, memory))
-}
-
-/// Discards up to `max_bytes` of a refused body. Many clients send the whole body before they read the
-/// response, and would otherwise see only a broken connection.
-async fn discard(mut body: Body, mut max_bytes: usize, pause: Duration) {
-    let mut pace = Pace::default();
-    while max_bytes > 0
-        && let Some(Ok(Some(part))) =
-            pace.next_part(&mut body, pause, |bytes| bytes < MIN_DISCARDED_BYTES).await
-    {
-        max_bytes = max_bytes.saturating_sub(part.len());
-    }
 }
 
 /// Returns the next chunk of a request's body, or `None` at its end.

@@ -8,6 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use disruptor_api::Code;
 use disruptor_decode::{Decoder, Error, Events, Format, Options};
 use disruptor_engine::Next;
 use futures_util::future::{Either, select};
@@ -132,9 +133,18 @@ struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    async fn run(mut self, body: (Body, Duration), stops: watch::Receiver<bool>) -> Result<(), Failure> {
-        if let Err(failure) = self.read(body, stops).await {
-            return self.flush(Some(Next::Unknown)).await.and(Err(failure));
+    async fn run(
+        mut self,
+        (mut body, linger): (Body, Duration),
+        stops: watch::Receiver<bool>,
+    ) -> Result<(), Failure> {
+        if let Err(failure) = self.read(&mut body, linger, stops).await {
+            self.flush(Some(Next::Unknown)).await?;
+            if failure.has_code(Code::MemoryFull) {
+                self.unclosed = None;
+                self.memory.discard(body).await;
+            }
+            return Err(failure);
         }
         self.flush(None).await?;
         let Some(events) = self.unclosed.take() else { return Ok(()) };
@@ -144,7 +154,8 @@ impl Intake<'_> {
 
     async fn read(
         &mut self,
-        (mut body, linger): (Body, Duration),
+        body: &mut Body,
+        linger: Duration,
         mut stops: watch::Receiver<bool>,
     ) -> Result<(), Failure> {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
@@ -157,7 +168,7 @@ impl Intake<'_> {
             };
             let part = tokio::select! {
                 biased;
-                part = self.memory.next_part(&mut body, STREAM_READ_TIMEOUT) => Some(part?),
+                part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => Some(part?),
                 _ = stops.wait_for(|stops| *stops) => {
                     let help = "resend the lines that weren't stored";
                     return Err(Failure::later("the server is stopping").help(help));
