@@ -333,8 +333,9 @@ impl<D: Declaration> Service<D> {
         Ok(())
     }
 
-    /// Returns false if this replica has diverged, unless [`Builder::accept_divergence`](crate::Builder::accept_divergence)
-    /// allows that divergence. Other failures affect all replicas alike, and a leader must record their skips.
+    /// Returns false if this replica has diverged, unless
+    /// [`Builder::accept_divergence`](crate::Builder::accept_divergence) allows that divergence. Other
+    /// failures affect all replicas alike, and a leader must record their skips.
     #[must_use]
     pub fn may_lead(&self) -> bool {
         let diverged_at = match &lock(&self.0.shared.current).status.failure {

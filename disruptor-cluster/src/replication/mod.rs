@@ -91,8 +91,9 @@ pub trait Host: Send + 'static {
         None
     }
 
-    /// Returns whether the application could serve as the leader now. Unlike a [`problem`](Self::problem), the
-    /// result doesn't interrupt replication. This is called after each batch of events, so it must be cheap.
+    /// Returns whether the application could serve as the leader now. Unlike a [`problem`](Self::problem),
+    /// the result doesn't interrupt replication. This is called after each batch of events, so it must be
+    /// cheap.
     fn readiness(&self) -> Readiness {
         Readiness::Ready
     }

@@ -16,8 +16,8 @@ use crate::Error;
 /// The file, in the stream's directory.
 const FILE: &str = "replica.json";
 
-/// A state of this size is identified by its sequence alone. Small notes often change while the sequence stays
-/// the same.
+/// A state of this size is identified by its sequence alone. Small notes often change while the sequence
+/// stays the same.
 const LARGE_STATE_BYTES: usize = 256 << 10;
 
 /// The checkpoint: the replication state that survives a restart.

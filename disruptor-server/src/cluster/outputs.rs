@@ -1,8 +1,8 @@
 //! Replicates the progress of the stages that read a service's outputs.
 //!
 //! Every replica computes the same outputs with the same sequences, so the outputs aren't replicated. The
-//! leader runs their stages, and stores the stages' progress in two notes of the service's log. Each note is a
-//! format byte, followed by a list that is encoded with `postcard`.
+//! leader runs their stages, and stores the stages' progress in two notes of the service's log. Each note is
+//! a format byte, followed by a list that is encoded with `postcard`.
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
 use disruptor_engine::{BoxError, Sequence, Stream};
@@ -57,7 +57,8 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
-        // The position of a stage that this server doesn't have would hold back retention once this server leads.
+        // The position of a stage that this server doesn't have would hold back retention once this server
+        // leads.
         for new in progress.iter().filter(|it| stages.contains(&it.0) && !self.progress.contains(it)) {
             let (consumer, from, position, outcomes) = new.clone();
             mirror.apply(&Progress { consumer, from, position, outcomes })?;
@@ -75,7 +76,8 @@ impl StageProgress {
     }
 }
 
-/// Returns the sequence at which a new replica's outputs begin: at a snapshot, and before the leader's stages.
+/// Returns the sequence at which a new replica's outputs begin: at a snapshot, and before the leader's
+/// stages.
 pub(super) fn first_output(log: &Stream) -> Result<Sequence, BoxError> {
     let stages = StageProgress { progress: load(log, PROGRESS_NOTE)?, ..StageProgress::default() };
     Ok(first_output_for(log, stages.needed().unwrap_or(Sequence::MAX))?)

@@ -1,5 +1,5 @@
-//! Looks after this server's replica of a service: starts the service once its log is restored, replaces outputs
-//! that don't fit the log, and runs the stages of the outputs while this server leads.
+//! Looks after this server's replica of a service: starts the service once its log is restored, replaces
+//! outputs that don't fit the log, and runs the stages of the outputs while this server leads.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ use crate::util::log;
 
 const TURN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the progress of the outputs' stages is copied. After a failover, the stages get the outputs of about
-/// this period again.
+/// How often the progress of the outputs' stages is copied. After a failover, the stages get the outputs of
+/// about this period again.
 const COPY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long stages and readers have to release outputs that are being replaced.
@@ -195,8 +195,8 @@ impl Keeper {
 }
 
 impl Cluster {
-    /// Accepts a divergence. Only a leader can record that decision, so a diverged replica takes over first if
-    /// the service has no leader.
+    /// Accepts a divergence. Only a leader can record that decision, so a diverged replica takes over first
+    /// if the service has no leader.
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let accept = || host.backend.operate(Action::AcceptDivergence(sequence));
         let failure = host.backend.status().failure;

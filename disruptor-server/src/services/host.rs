@@ -133,7 +133,8 @@ impl Link {
         self.is_log.then_some(&self.host)
     }
 
-    /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the leader.
+    /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the
+    /// leader.
     pub(crate) fn runs_stages(&self) -> bool {
         self.is_log || self.host.replica.runs_stages()
     }

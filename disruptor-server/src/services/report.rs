@@ -148,8 +148,9 @@ impl ServiceHost {
             }
             (FailureKind::Diverged, Some(at)) if self.replica.is_clustered() => {
                 let help = format!(
-                    "run the leader's build here, make the stages deterministic, and restart this server; if all \
-                     replicas have diverged, choose one with `disruptor service accept-divergence {name} {at}`"
+                    "run the leader's build here, make the stages deterministic, and restart this server; \
+                     if all replicas have diverged, choose one with \
+                     `disruptor service accept-divergence {name} {at}`"
                 );
                 ("diverged", help)
             }

@@ -119,8 +119,8 @@ pub(crate) fn settle(client: &Client, load: &Shared) -> io::Result<()> {
     })
 }
 
-/// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they match
-/// and there are no other problems.
+/// Stops the load, and compares the responses that clients got with the nodes' data. Returns whether they
+/// match and there are no other problems.
 pub(crate) fn compare(
     servers: &Servers,
     client: &Client,

@@ -111,8 +111,8 @@ impl Leading<'_> {
         let (voters, now) = (&self.term.voters, Instant::now());
         // With two voters, the leader must be able to remove the other voter without that voter's ack.
         let is_settled = voters.len() == 2 || self.voters.has_record(voters, self.voters_record);
-        // The other of two voters may respond to the poll, and stop before it accepts the term. This node could
-        // have won without that voter, so it may remove it before the term is established.
+        // The other of two voters may respond to the poll, and stop before it accepts the term. This node
+        // could have won without that voter, so it may remove it before the term is established.
         let may_continue_alone = |next: &[String]| next.len() == 1 && !self.term.is_rebuild;
         if is_settled && self.end.is_none() && !self.is_lost {
             let next = self.voters.change(voters, self.recent.1, self.node.lease(), now);

@@ -186,8 +186,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Watches the current leader's process. Under `async`, a needless failover would lose acknowledged events,
-    /// so a standby always waits for the lease.
+    /// Watches the current leader's process. Under `async`, a needless failover would lose acknowledged
+    /// events, so a standby always waits for the lease.
     fn watch_leader(&mut self) {
         let leader = self.copy.place.leader.as_ref().map(|leader| leader.node.as_str());
         let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());

@@ -37,8 +37,8 @@ pub(crate) struct Mix {
     pub(crate) clients: u16,
     /// The maximum delay between two calls of a client.
     pub(crate) pause: Duration,
-    /// The node that all clients call first. With `None`, each call goes to a random node, and the clients also
-    /// query balances and repeat old calls.
+    /// The node that all clients call first. With `None`, each call goes to a random node, and the clients
+    /// also query balances and repeat old calls.
     pub(crate) node: Option<usize>,
 }
 
@@ -132,7 +132,8 @@ impl Workload for Transfers {
     }
 }
 
-/// Checks that a node has one output for each booked transfer, from its first output on. `calls` are in order.
+/// Checks that a node has one output for each booked transfer, from its first output on. `calls` are in
+/// order.
 fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), String> {
     let read = |path: &str| {
         let mut response = client.get(node, &format!("{}-outputs{path}", client.path()))?;
