@@ -26,6 +26,9 @@ pub use cluster::Cluster;
 pub use declarations::Declaration;
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
+#[cfg(feature = "_fuzzing")]
+#[doc(hidden)]
+pub use replication::record::check::check_record;
 pub use settings::Settings;
 
 /// Compiles the examples in these documentation pages.

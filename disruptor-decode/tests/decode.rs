@@ -1,5 +1,7 @@
 //! The events that inputs decode to, in every encoding and however they are split into chunks.
 
+mod fuzz;
+
 use bytes::Bytes;
 use disruptor_decode::{Decoder, Events, Format, Options, decode};
 use proptest::prelude::*;
@@ -77,6 +79,11 @@ fn lines_arrays_and_values_are_the_same_events() {
     check(Format::Json, "[\n12.5,-3e2,true]", &["12.5", "-3e2", "true"]);
     check(Format::Text, "a b\r\n\r\n{\n10%\r20%\n5", &["a b", "{", "10%\r20%", "5"]);
     check(Format::Text, "a\rb\r", &["a", "b"]);
+}
+
+#[test]
+fn a_quote_within_a_column_name_hides_no_separator() {
+    check(Format::Csv, "3.5\" disks;price\n2;1,5\n", &[r#"{"3.5\" disks":2,"price":1.5}"#]);
 }
 
 #[test]

@@ -22,7 +22,7 @@ const DIRECTORY: &str = "dead";
 /// The maximum size of a dead letter, not counting its event.
 const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
 
-/// The length to which a reason is cut.
+/// The length to which the reason of a dead letter or a rejection is cut.
 const MAX_REASON_BYTES: usize = 10_000;
 
 /// The events that consumers of a stream gave up on. You can read them, change them and send them again.
@@ -86,7 +86,7 @@ impl Consumer {
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
-        named.add_exception(sequence, Outcome::Dead(reason))
+        named.add_exception(sequence, Outcome::Dead(cut_reason(&reason).to_owned()))
     }
 }
 
@@ -124,8 +124,7 @@ impl DeadLetters {
         reason: &str,
         stored: &[u8],
     ) -> Result<(), Error> {
-        let end = (0..=reason.len().min(MAX_REASON_BYTES)).rev().find(|end| reason.is_char_boundary(*end));
-        let reason = &reason[..end.unwrap_or(0)];
+        let reason = cut_reason(reason);
         let mut payload = sequence.to_le_bytes().to_vec();
         for text in [consumer, reason] {
             payload.extend((text.len() as u16).to_le_bytes());
@@ -183,10 +182,25 @@ impl DeadLetters {
     /// # Errors
     /// Returns a [`ConsumeError`] if a dead letter can't be read.
     pub fn read(&self, from: Sequence, mut each: impl FnMut(&DeadLetter<'_>)) -> Result<(), ConsumeError> {
+        self.read_while(from, |letter| {
+            each(letter);
+            true
+        })
+    }
+
+    /// Like [`read`](Self::read), but stops as soon as `each` returns false.
+    ///
+    /// # Errors
+    /// Returns a [`ConsumeError`] if a dead letter can't be read.
+    pub fn read_while(
+        &self,
+        from: Sequence,
+        mut each: impl FnMut(&DeadLetter<'_>) -> bool,
+    ) -> Result<(), ConsumeError> {
         let mut letters: Consumer = self.stream.consumer(Start::At(from));
-        while let Some(stored) = letters.try_next()? {
-            each(&decode(&stored).ok_or(ConsumeError::Envelope { sequence: stored.sequence })?);
-        }
+        while let Some(stored) = letters.try_next()?
+            && each(&decode(&stored).ok_or(ConsumeError::Envelope { sequence: stored.sequence })?)
+        {}
         Ok(())
     }
 
@@ -207,6 +221,11 @@ impl DeadLetters {
         let letter = decode(&stored).ok_or(ConsumeError::Envelope { sequence: number })?;
         Ok(Some(take(&letter)))
     }
+}
+
+/// Returns the part of a reason that is stored.
+pub(crate) fn cut_reason(reason: &str) -> &str {
+    (0..=reason.len().min(MAX_REASON_BYTES)).rev().find_map(|end| reason.get(..end)).unwrap_or_default()
 }
 
 fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {

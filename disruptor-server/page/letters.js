@@ -156,7 +156,8 @@ async function readNewest(pipeline, from) {
   return {
     rows: found.map((line) => row(pipeline, line)),
     first: last ? split(last).letter.number : 0,
-    hasMore: found.length === PAGE,
+    // The server also ends a response after 8 MiB, and a character has at most three bytes.
+    hasMore: found.length === PAGE || found.join("").length >= 2 ** 21,
   };
 }
 

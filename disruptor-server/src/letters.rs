@@ -14,7 +14,7 @@
 //! Earlier versions wrote a file called `settled` next to the stream. That file identifies a dead letter by
 //! its number instead of by stage and event.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -82,6 +82,10 @@ pub(crate) struct Known {
     notes: Vec<Note>,
     /// The scopes and numbers of the letters that aren't settled, by event.
     open: BTreeMap<Sequence, Vec<(String, Sequence)>>,
+    /// The numbers of the letters in `open`.
+    open_numbers: BTreeSet<Sequence>,
+    /// The last summary, with the numbers of the oldest and the newest letter that it describes.
+    summary: Option<((Sequence, Sequence), OpenLetters)>,
     /// The number of the first dead letter that hasn't been read yet.
     next: Sequence,
 }
@@ -90,6 +94,8 @@ pub(crate) struct Known {
 struct Note {
     /// The note's content in the stream when it was last read.
     stored: Vec<u8>,
+    /// The note's version in the stream at that time.
+    version: Option<u64>,
     letters: ByEvent<Settlement>,
     /// Whether this note may contain settlements from an earlier version's file that aren't saved in the
     /// stream yet.
@@ -104,20 +110,28 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
+fn write_line(text: &mut String, scope: &str, event: Sequence, settlement: Settlement) {
+    let _ = match settlement {
+        Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
+        Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
+    };
+}
+
 impl Note {
-    fn save(&mut self, stream: &Stream, index: usize) -> io::Result<()> {
-        let mut text = String::new();
-        for (scope, events) in &self.letters {
-            for (event, settlement) in events {
-                let _ = match settlement {
-                    Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
-                    Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
-                };
+    /// Saves the note with some more lines, which `letters` already includes.
+    fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
+        if std::mem::take(&mut self.has_unsaved) {
+            let mut text = String::new();
+            for (scope, events) in &self.letters {
+                events
+                    .iter()
+                    .for_each(|(event, settlement)| write_line(&mut text, scope, *event, *settlement));
             }
+            self.stored = text.into_bytes();
+        } else {
+            self.stored.extend(lines.as_bytes());
         }
-        stream.save_note(&note_name(index), text.as_bytes()).map_err(io::Error::other)?;
-        (self.stored, self.has_unsaved) = (text.into_bytes(), false);
-        Ok(())
+        stream.save_note(&note_name(index), &self.stored).map_err(io::Error::other)
     }
 }
 
@@ -158,6 +172,11 @@ impl Known {
         }
     }
 
+    /// Returns the numbers of the letters that aren't settled.
+    pub(crate) fn open_numbers(&self) -> &BTreeSet<Sequence> {
+        &self.open_numbers
+    }
+
     /// Like `find`, but ignores settlements made through other stages' dead letters for the same event.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
@@ -176,7 +195,9 @@ impl Known {
         }
         let covers = |own: &str| scope == ALL_STAGES || scope == own || own.split('/').next() == Some(scope);
         if let Some(open) = self.open.get_mut(&event) {
-            open.retain(|(own, _)| !covers(own));
+            for (_, number) in open.extract_if(.., |(own, _)| covers(own)) {
+                self.open_numbers.remove(&number);
+            }
             if open.is_empty() {
                 self.open.remove(&event);
             }
@@ -186,23 +207,30 @@ impl Known {
     /// Reads any new notes and dead letters. On a standby, these are replicated from the leader.
     fn refresh(&mut self, stream: &Stream, letters: &DeadLetters) -> io::Result<()> {
         for index in 0..NOTES {
-            let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
-            if stored == self.notes[index].stored {
+            let version = Some(stream.note_version(&note_name(index)));
+            if version == self.notes[index].version {
                 continue;
             }
-            for line in String::from_utf8_lossy(&stored).lines() {
+            let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
+            // A note usually only gains lines.
+            let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
+            for line in String::from_utf8_lossy(new).lines() {
                 if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
                     && let (Ok(event), Some(settlement)) = (event.parse(), Settlement::parse(settlement))
                 {
                     self.add(scope, event, settlement);
                 }
             }
-            self.notes[index].stored = stored;
+            (self.notes[index].stored, self.notes[index].version) = (stored, version);
+        }
+        if self.next == letters.len() as Sequence {
+            return Ok(());
         }
         let read = letters.read(self.next, |letter| {
             self.next = letter.number + 1;
             if self.find(letter).is_none() {
                 self.open.entry(letter.event.sequence).or_default().push((scope(letter), letter.number));
+                self.open_numbers.insert(letter.number);
             }
         });
         read.map_err(io::Error::other)
@@ -247,9 +275,13 @@ impl Settled {
     ) -> io::Result<()> {
         let mut guard = self.current(letters)?;
         let (known, index) = (guard.as_mut().expect("it was just read"), note_index(event));
-        scopes.iter().for_each(|scope| known.add(scope, event, settlement));
+        let mut lines = String::new();
+        for scope in scopes {
+            known.add(scope, event, settlement);
+            write_line(&mut lines, scope, event, settlement);
+        }
         // If saving fails, only the stored settlements remain valid.
-        known.notes[index].save(&self.stream, index).inspect_err(|_| *guard = None)
+        known.notes[index].save(&self.stream, index, &lines).inspect_err(|_| *guard = None)
     }
 
     /// Copies the settlements from an earlier version's file into the notes. Only a leader can write notes.
@@ -257,22 +289,24 @@ impl Settled {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
         let mut known = self.current(&letters)?;
         let notes = known.iter_mut().flat_map(|known| &mut known.notes).enumerate();
-        notes
-            .filter(|(_, note)| note.has_unsaved)
-            .try_for_each(|(index, note)| note.save(&self.stream, index))
+        let mut unsaved = notes.filter(|(_, note)| note.has_unsaved);
+        let saved = unsaved.try_for_each(|(index, note)| note.save(&self.stream, index, ""));
+        saved.inspect_err(|_| *known = None)
     }
 
     /// Returns the unsettled dead letters, or `None` if there are none or they can't be read.
     pub(crate) fn open_letters(&self) -> Option<OpenLetters> {
         let letters = dead_letters(&self.stream).ok()??;
-        let open = |known: &Known| {
-            let numbers = || known.open.values().flatten().map(|(_, number)| *number);
-            Some((numbers().count() as u64, numbers().min()?, numbers().max()?))
-        };
-        let (count, oldest, newest) = self.read(&letters, open).ok()??;
-        let since = letters.get(oldest, |letter| letter.time).ok()??;
-        let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
-        Some(OpenLetters { count, since, last: last.ok()?? })
+        let mut guard = self.current(&letters).ok()?;
+        let known = guard.as_mut()?;
+        let (count, open) = (known.open_numbers.len() as u64, &known.open_numbers);
+        let (oldest, newest) = (*open.first()?, *open.last()?);
+        if known.summary.as_ref().is_none_or(|(numbers, _)| *numbers != (oldest, newest)) {
+            let since = letters.get(oldest, |letter| letter.time).ok()??;
+            let last = letters.get(newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()));
+            known.summary = Some(((oldest, newest), OpenLetters { count, since, last: last.ok()?? }));
+        }
+        known.summary.as_ref().map(|(_, summary)| OpenLetters { count, ..summary.clone() })
     }
 }
 

@@ -60,3 +60,7 @@ pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/server/embedding.md")]
 struct Page;
+
+#[cfg(feature = "_fuzzing")]
+#[doc(hidden)]
+pub use http::quick::check::check_fast_path;

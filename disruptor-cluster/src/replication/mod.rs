@@ -24,7 +24,7 @@ mod log;
 mod node;
 mod place;
 mod recent;
-mod record;
+pub(crate) mod record;
 mod snapshot;
 mod stage;
 mod stamp;

@@ -7,6 +7,9 @@
 //! An [`Extension`] is appended to an empty [`Record::Progress`], where earlier versions ignore it.
 //! [`stamp`](super::stamp) describes the headers.
 
+#[cfg(any(test, feature = "_fuzzing"))]
+pub(crate) mod check;
+
 use bytes::Bytes;
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, Progress};
@@ -22,6 +25,9 @@ const LZ4: u8 = 1;
 
 /// Smaller records aren't compressed, because the gain would be small.
 const MIN_COMPRESSED_BYTES: usize = 256;
+
+/// A byte of LZ4 yields at most this many bytes.
+const MAX_LZ4_RATIO: usize = 255;
 
 /// One record of a replicated stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +126,9 @@ impl Record {
         let plain = match head {
             [FORMAT | WITH_STATES, PLAIN] => rest.to_vec(),
             [FORMAT | WITH_STATES, LZ4] => {
+                // The size is allocated before the data is checked.
+                let size = rest.first_chunk().map(|size| u32::from_le_bytes(*size) as usize);
+                size.filter(|size| *size <= rest.len() * MAX_LZ4_RATIO).ok_or_else(damaged)?;
                 lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?
             }
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
@@ -128,8 +137,9 @@ impl Record {
         if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
             return Ok(postcard::from_bytes(rest).map_or(record, Self::Extension));
         }
-        if let Self::Events { lengths, bytes, .. } = &mut record {
-            if lengths.iter().map(|length| *length as usize).sum::<usize>() != rest.len() {
+        if let Self::Events { first, lengths, bytes } = &mut record {
+            let has_sequences = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
+            if !has_sequences || lengths.iter().map(|length| *length as usize).sum::<usize>() != rest.len() {
                 return Err(damaged());
             }
             let begin = plain.len() - rest.len();
@@ -239,6 +249,21 @@ mod tests {
         assert_eq!(again, batch);
         fill(&mut again, first, &lengths, &bytes, 10);
         assert_eq!((again.first(), again.get(10), again.end()), (10, Some(&b"event 3"[..]), 507));
+    }
+
+    #[test]
+    fn impossible_sequences_and_sizes_are_refused_but_the_highest_compression_is_not() {
+        let mut encoder = Encoder::default();
+        for first in [-1, Sequence::MAX] {
+            let message =
+                encoder.encode(&Record::Events { first, lengths: vec![1], bytes: Bytes::new() }, b"x");
+            assert!(Record::decode(&message).is_err(), "{first}");
+        }
+        // The data is a valid record, but it isn't 4 GiB long.
+        assert!(Record::decode(&[FORMAT, LZ4, 255, 255, 255, 255, 0x20, 3, 0]).is_err());
+        assert!(Record::decode(&[FORMAT, LZ4, 2, 0, 0, 0, 0x20, 3, 0]).is_ok());
+        let zeros = Record::Events { first: 0, lengths: vec![1 << 20], bytes: Bytes::new() };
+        assert!(Record::decode(&encoder.encode(&zeros, &vec![0; 1 << 20])).is_ok());
     }
 
     #[test]

@@ -105,13 +105,20 @@ impl Table {
         if self.reader.is_none() && line.trim_ascii().is_empty() {
             return Ok(Some(line.len()));
         }
-        let separator = || {
-            // A row with decimal commas may contain more commas than separators.
-            let line_has = |separator: &u8| line.contains(separator);
-            let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
-            self.options.separator.or(before.filter(|it| *it != b',')).or_else(|| find_separator(text))
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            none => {
+                // A row with decimal commas may contain more commas than separators.
+                let line_has = |separator: &u8| line.contains(separator);
+                let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
+                let known = self.options.separator.or(before.filter(|it| *it != b','));
+                let (found, is_complete) = find_separator(&text[..text.len().min(max_bytes)]);
+                if known.is_none() && !is_complete && end < End::Flushed && text.len() <= max_bytes {
+                    return Ok(None);
+                }
+                none.insert(RowReader::new(known.or(found)))
+            }
         };
-        let reader = self.reader.get_or_insert_with(|| RowReader::new(separator()));
         let number = self.at.lines + 1;
         let locate = |error: Error| Error { text: format!("line {number}: {}", error.text), ..error };
         let separator = reader.separator;
@@ -160,26 +167,28 @@ impl Table {
     }
 }
 
-/// Returns the most frequent separator outside quotes in the first row.
-fn find_separator(text: &[u8]) -> Option<u8> {
-    let (mut counts, mut is_quoted) = ([0_usize; SEPARATORS.len()], false);
-    for byte in text {
-        is_quoted ^= *byte == b'"';
+/// Returns the most frequent separator outside quotes in the first row, and whether that row has ended.
+fn find_separator(text: &[u8]) -> (Option<u8>, bool) {
+    let mut counts = [0_usize; SEPARATORS.len()];
+    // A quote in the middle of a cell, as in `3.5" disks`, is an ordinary character.
+    let (mut is_quoted, mut may_open) = (false, true);
+    let end = text.iter().position(|byte| {
         match SEPARATORS.iter().position(|separator| separator == byte) {
+            _ if *byte == b'"' && (is_quoted || may_open) => (is_quoted, may_open) = (!is_quoted, true),
             _ if is_quoted => {}
-            Some(index) => counts[index] += 1,
-            None if matches!(byte, b'\n' | b'\r') => break,
-            None => {}
+            Some(index) => (counts[index], may_open) = (counts[index] + 1, true),
+            None => may_open &= *byte == b' ',
         }
-    }
-    let (separator, count) = SEPARATORS.into_iter().zip(counts).rev().max_by_key(|(_, count)| *count)?;
-    (count > 0).then_some(separator)
+        !is_quoted && matches!(byte, b'\n' | b'\r')
+    });
+    let most = SEPARATORS.into_iter().zip(counts).rev().max_by_key(|(_, count)| *count);
+    (most.filter(|(_, count)| *count > 0).map(|(separator, _)| separator), end.is_some())
 }
 
 /// Whether a first line is more likely a header than JSON or prose.
 pub(crate) fn looks_like_header(line: &[u8]) -> bool {
     let is_word = || !line.iter().any(u8::is_ascii_whitespace);
-    !matches!(line, [b'{' | b'[', ..]) && !is_value(line) && (find_separator(line).is_some() || is_word())
+    !matches!(line, [b'{' | b'[', ..]) && !is_value(line) && (find_separator(line).0.is_some() || is_word())
 }
 
 /// Returns the names of the columns.

@@ -359,7 +359,7 @@ impl Consumer {
     /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (named, sequence, _) = self.last();
-        named.add_exception(sequence, Outcome::Rejected(reason.into()))
+        named.add_exception(sequence, Outcome::Rejected(crate::dead::cut_reason(&reason.into()).to_owned()))
     }
 
     /// Returns the consumer's shared state, and its last event with its sequence.

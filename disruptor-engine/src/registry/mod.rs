@@ -71,6 +71,9 @@ pub(crate) struct Named {
     pub(crate) exceptions: Mutex<Exceptions>,
     /// The consumers directly upstream.
     pub(crate) before: Vec<Arc<Named>>,
+    /// All direct and indirect upstream consumers, in depth-first order. Each is listed once, because the
+    /// number of paths to a consumer doubles with each pair of parallel stages.
+    upstream: Vec<Arc<Named>>,
     /// The number of events by which this consumer may lag before the journal blocks.
     pub(crate) max_lag: AtomicI64,
 }
@@ -82,6 +85,12 @@ impl Named {
         let (stored, position, counts) = Record::open(&directory.join("position"))?;
         let exceptions = Exceptions::open(&directory.join("outcomes"))?;
         let snapshot = files::read_sequence(&directory.join(SNAPSHOT))?;
+        let mut upstream: Vec<Arc<Self>> = Vec::new();
+        for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
+            if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
+                upstream.push(Arc::clone(consumer));
+            }
+        }
         Ok(Self {
             name: name.to_owned(),
             directory,
@@ -96,6 +105,7 @@ impl Named {
             stored: Mutex::new(stored),
             exceptions: Mutex::new(exceptions),
             before,
+            upstream,
             max_lag: Sequence::MAX.into(),
         })
     }
@@ -229,14 +239,7 @@ impl Named {
 
     /// Returns the upstream consumer, direct or indirect, that withholds this event.
     pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
-        self.before.iter().find_map(|before| {
-            let exceptions = lock(&before.exceptions);
-            if !exceptions.is_empty() && exceptions.get(sequence).is_some() {
-                return Some(before.name.clone());
-            }
-            drop(exceptions);
-            before.withheld_by(sequence)
-        })
+        self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
     }
 
     /// Whether this consumer rejected the event or gave up on it.

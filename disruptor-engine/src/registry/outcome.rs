@@ -67,10 +67,6 @@ impl Exceptions {
         self.known.get(&sequence)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.known.is_empty()
-    }
-
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         let record = encode(sequence, &outcome);
         self.file.write_at(&record, self.end)?;

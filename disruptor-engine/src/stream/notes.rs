@@ -92,6 +92,13 @@ impl Stream {
         Ok(note.load_snapshot()?.map(|(_, value)| value))
     }
 
+    /// Returns a number that changes whenever the note is saved or replicated to this stream. This is much
+    /// cheaper than reading the note. The number starts at zero each time the stream is opened.
+    #[must_use]
+    pub fn note_version(&self, name: &str) -> u64 {
+        self.core().consumers.get(&format!("{NOTE_PREFIX}{name}")).map_or(0, |note| note.saves())
+    }
+
     /// Waits until all saved notes are replicated. Returns false after `limit`, or if the stream is closed
     /// first. For a stream that isn't replicated, this returns true at once.
     #[must_use]

@@ -7,13 +7,15 @@
 //! The file begins with the sequence up to which it includes all timers (8 bytes). Each timer follows, with
 //! its sequence (8 bytes), its length (8 bytes) and the stored event.
 
-use std::collections::BTreeMap;
+mod schedule;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 
+use self::schedule::Schedule;
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::stream::{StreamCore, wait};
@@ -25,6 +27,9 @@ const SAVE_INTERVAL: Sequence = 100_000;
 
 /// Each write of the timer file needs two syncs, which slow down the journal's syncs.
 const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
+
+/// The timer file is rewritten once a timer has fired for every this many pending timers.
+const TIMERS_PER_FIRING: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,8 +48,10 @@ pub(crate) struct Timers {
 
 #[derive(Debug, Default)]
 struct Pending {
-    /// The timers that haven't fired, by sequence: their due time, and the stored event.
-    set: BTreeMap<Sequence, (SystemTime, Box<[u8]>)>,
+    /// The timers that haven't fired.
+    set: Schedule,
+    /// The number of timers that have fired since the file was written.
+    fired: usize,
     /// Timers whose own event isn't committed yet.
     new: Vec<(Sequence, SystemTime, Box<[u8]>)>,
     /// The file includes all timers below this sequence that hadn't fired when it was written.
@@ -60,12 +67,12 @@ struct Pending {
 impl Pending {
     /// Returns the time at which the next timer is due.
     fn next(&self) -> Option<SystemTime> {
-        self.set.values().map(|(due, _)| *due).min()
+        self.set.next_due()
     }
 
     /// Whether enough events were committed to justify rewriting the file.
     fn has_many(&self) -> bool {
-        self.committed - self.saved >= SAVE_INTERVAL
+        self.committed - self.saved >= SAVE_INTERVAL.max(self.set.len() as Sequence)
     }
 }
 
@@ -83,7 +90,7 @@ impl Timers {
                 let (stored, after) = rest.split_at_checked(length).ok_or_else(damaged)?;
                 let due =
                     Event::decode(sequence, stored).and_then(|event| event.due()).ok_or_else(damaged)?;
-                pending.set.insert(sequence, (due, stored.into()));
+                pending.set.insert(sequence, due, stored.into());
                 rest = after;
             }
             pending.file_has_timers = !pending.set.is_empty();
@@ -116,9 +123,9 @@ impl Timers {
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
-            pending.set.insert(event.sequence, (due, stored.into()));
+            pending.set.insert(event.sequence, due, stored.into());
         } else if let Some(fired) = event.id().filter(|_| event.idempotency_key().is_none()).and_then(fired) {
-            pending.set.remove(&fired);
+            pending.set.remove(fired);
         }
     }
 
@@ -133,7 +140,7 @@ impl Timers {
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         {
             let mut pending = lock(&self.pending);
-            pending.set.retain(|sequence, _| *sequence < to);
+            pending.set.remove_from(to);
             pending.committed = pending.saved.min(to);
         }
         self.save()
@@ -151,7 +158,8 @@ impl Timers {
     /// Returns the pending timers that were set by events below this sequence.
     pub(crate) fn before(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
         let pending = lock(&self.pending);
-        pending.set.range(..first).map(|(sequence, (_, stored))| (*sequence, stored.to_vec())).collect()
+        let earlier = pending.set.iter().take_while(|(sequence, _)| *sequence < first);
+        earlier.map(|(sequence, stored)| (sequence, stored.to_vec())).collect()
     }
 
     /// Drops the new timers starting at this sequence, because their events were lost before reaching the
@@ -167,7 +175,7 @@ impl Timers {
         pending.committed = pending.committed.max(committed);
         let new: Vec<_> = pending.new.extract_if(.., |(sequence, ..)| *sequence < committed).collect();
         let is_changed = !new.is_empty() || pending.has_many() != had_many;
-        pending.set.extend(new.into_iter().map(|(sequence, due, stored)| (sequence, (due, stored))));
+        new.into_iter().for_each(|(sequence, due, stored)| pending.set.insert(sequence, due, stored));
         drop(pending);
         if is_changed {
             self.wake();
@@ -216,7 +224,7 @@ impl Timers {
         let (committed, has_timers, bytes) = {
             let pending = lock(&self.pending);
             let mut bytes = pending.committed.to_le_bytes().to_vec();
-            for (sequence, (_, stored)) in &pending.set {
+            for (sequence, stored) in pending.set.iter() {
                 bytes.extend(sequence.to_le_bytes());
                 bytes.extend((stored.len() as u64).to_le_bytes());
                 bytes.extend_from_slice(stored);
@@ -225,15 +233,17 @@ impl Timers {
         };
         files::replace_checksummed(&self.path, &bytes)?;
         let mut pending = lock(&self.pending);
-        (pending.saved, pending.file_has_timers) = (committed, has_timers);
+        (pending.saved, pending.file_has_timers, pending.fired) = (committed, has_timers, 0);
         Ok(())
     }
 
-    /// Returns the timers that are due, without removing them.
-    fn due(&self, now: SystemTime) -> Vec<(Sequence, Box<[u8]>)> {
+    /// Rewrites the timer file, unless that would cost more than the firings and events since the last write.
+    /// The journal also shows which timers have fired.
+    fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
-        let due = pending.set.iter().filter(|(_, (due, _))| *due <= now);
-        due.map(|(sequence, (_, stored))| (*sequence, stored.clone())).collect()
+        let is_outdated = pending.fired * TIMERS_PER_FIRING >= pending.set.len() || pending.has_many();
+        drop(pending);
+        if is_outdated { self.save() } else { Ok(()) }
     }
 }
 
@@ -277,7 +287,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             return;
         }
         saved_at = Instant::now();
-        if !core.is_standby() && !fire(core, &mut publisher) || core.timers.save().is_err() {
+        if !core.is_standby() && !fire(core, &mut publisher) || core.timers.save_if_outdated().is_err() {
             let deadline = Some(Instant::now() + RETRY_DELAY);
             wait(&core.timers.changed, deadline, || core.is_closed().then_some(()));
         }
@@ -291,7 +301,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if the
 /// stream can't accept events now.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
-    let due = core.timers.due(SystemTime::now());
+    let due = lock(&core.timers.pending).set.due(SystemTime::now());
     let mut last = None;
     for (sequence, stored) in &due {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
@@ -305,8 +315,7 @@ fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
         return false;
     }
     let mut pending = lock(&core.timers.pending);
-    for (sequence, _) in due {
-        pending.set.remove(&sequence);
-    }
+    pending.fired += due.len();
+    due.into_iter().for_each(|(sequence, _)| pending.set.remove(sequence));
     true
 }

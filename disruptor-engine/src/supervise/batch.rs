@@ -101,7 +101,11 @@ impl<T: Task> Supervisor<T> {
                     }
                 }
             }
-            if is_deferred || self.batch.taken >= max_events || self.task.is_full() {
+            // Otherwise, in a run of failing events, each batch would reread all earlier dead letters, and the
+            // position wouldn't move.
+            let has_passed_dead_letter = found == Found::Dead && self.batch.taken == 0;
+            if is_deferred || has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full()
+            {
                 break;
             }
         }

@@ -209,3 +209,29 @@ fn a_replica_gets_the_counts_with_the_position() {
     drop((replica, standby));
     assert_eq!(counts(&open(Options::new(), &scratch.path().join("standby"))), (4, [1, 1, 2, 0, 0, 0]));
 }
+
+/// With 30 pairs of parallel consumers, there are a billion paths from the last consumer to the first.
+#[test]
+fn many_parallel_consumers_cost_no_more_than_their_number_and_reasons_are_cut() {
+    use disruptor_engine::{Options, Outcome, Start};
+
+    let scratch = tempfile::tempdir().expect("a directory");
+    let pairs: Vec<_> = (0..30).map(|layer| format!("(a{layer}, b{layer})")).collect();
+    let options = Options::new().order(format!("< {} -> last >", pairs.join(" -> ")));
+    let stream = options.open(scratch.path()).expect("opened");
+    let [rejected, passed] = ["no", "yes"].map(|it| stream.publisher().publish(it).expect("published"));
+    passed.wait().expect("committed");
+    for name in (0..30).flat_map(|layer| [format!("a{layer}"), format!("b{layer}")]).chain(["last".into()]) {
+        let mut consumer = stream.named(&name, Start::First).expect("a consumer");
+        while let Some(event) = consumer.try_next().expect("readable") {
+            if name == "b0" && event.payload() == b"no" {
+                consumer.reject("x".repeat(20_000)).expect("stored");
+            }
+        }
+    }
+    let outcome =
+        |receipt: &disruptor_engine::Receipt, name| receipt.outcome(name, testkit::LONG).expect("handled");
+    assert_eq!(outcome(&rejected, "b0"), Outcome::Rejected("x".repeat(10_000)));
+    assert_eq!(outcome(&rejected, "last"), Outcome::Withheld { by: "b0".to_owned() });
+    assert_eq!(outcome(&passed, "last"), Outcome::Handled);
+}

@@ -23,6 +23,12 @@ use crate::pipelines::Hosted;
 /// The maximum number of dead letters in a response.
 const MAX_LETTERS: u64 = 10_000;
 
+/// A response ends after the dead letter that takes it past this size.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+
+/// The number of dead letters that are read at a time for `newest`, because the journal only reads forwards.
+const BLOCK_LETTERS: Sequence = 256;
+
 /// Which dead letters to read.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields, default)]
@@ -31,7 +37,7 @@ pub(super) struct DeadQuery {
     /// The number of the first dead letter to return.
     #[param(required = false, value_type = i64, minimum = 0)]
     from: Option<Count>,
-    /// The maximum number of dead letters to return, up to 10,000.
+    /// The maximum number of dead letters to return, up to 10,000. A response also ends after 8 MiB.
     #[param(required = false, value_type = i64, minimum = 0)]
     limit: Option<Count>,
     /// Return only the dead letters of this stage.
@@ -88,34 +94,55 @@ pub(super) async fn list(
 
 fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, Failure> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
-    hosted.settled.read(&letters, |settled| write_all(&letters, settled, query)).map_err(unreadable)?
+    let lines = hosted.settled.read(&letters, |settled| write_all(&letters, settled, query));
+    Ok(lines.map_err(unreadable)??.freeze())
 }
 
-fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<Bytes, Failure> {
+fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, Failure> {
     let most = query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS));
     let (mut lines, mut count) = (BytesMut::new(), 0);
     let mut writer = Writer::new(Frame::Nothing, false);
+    let is_wanted = |letter: &DeadLetter<'_>| {
+        query.stage.as_ref().is_none_or(|stage| stage == letter.consumer)
+            && (query.done || settled.find(letter).is_none())
+    };
     let mut add = |letter: &DeadLetter<'_>| {
-        let done = settled.find(letter);
-        let is_wanted = query.stage.as_ref().is_none_or(|stage| stage == letter.consumer);
-        if count < most && is_wanted && (query.done || done.is_none()) {
-            write(letter, done, &mut writer, &mut lines);
+        if count < most && is_wanted(letter) {
+            write(letter, settled.find(letter), &mut writer, &mut lines);
             count += 1;
         }
-        count < most
+        count < most && lines.len() < MAX_RESPONSE_BYTES
     };
-    let from = query.from.map(|from| from.0 as Sequence);
-    if query.newest {
-        let last = letters.len() as Sequence - 1;
-        for number in (0..=from.map_or(last, |from| from.min(last))).rev() {
+    // Settled letters at either end of the range don't have to be read.
+    let (from, open) = (query.from.map(|from| from.0 as Sequence), settled.open_numbers());
+    if !query.newest {
+        let from = from.unwrap_or(0);
+        let (first, last) = match query.done {
+            true => (Some(&from), Some(&Sequence::MAX)),
+            false => (open.range(from..).next(), open.last()),
+        };
+        if let Some((first, last)) = first.zip(last) {
+            letters.read_while(*first, |letter| add(letter) && letter.number < *last)?;
+        }
+        return Ok(lines);
+    }
+    let at_or_below =
+        |number: Sequence| if query.done { Some(number) } else { open.range(..=number).next_back().copied() };
+    let mut next = at_or_below(from.unwrap_or(Sequence::MAX).min(letters.len() as Sequence - 1));
+    while let Some(last) = next.filter(|last| *last >= 0) {
+        let (first, mut wanted) = ((last - BLOCK_LETTERS + 1).max(0), Vec::new());
+        letters.read_while(first, |letter| {
+            wanted.extend(is_wanted(letter).then_some(letter.number));
+            letter.number < last
+        })?;
+        for number in wanted.into_iter().rev() {
             if !letters.get(number, &mut add)?.unwrap_or(false) {
-                break;
+                return Ok(lines);
             }
         }
-    } else {
-        letters.read(from.unwrap_or(0), |letter| _ = add(letter))?;
+        next = at_or_below(first - 1);
     }
-    Ok(lines.freeze())
+    Ok(lines)
 }
 
 /// A dead letter that a request names.

@@ -17,7 +17,7 @@ mod manage;
 mod page;
 mod problem;
 mod publish;
-mod quick;
+pub(crate) mod quick;
 mod read;
 mod service;
 mod socket;

@@ -2,6 +2,9 @@
 //! time in hyper. A connection switches to hyper permanently at the first request of any other kind.
 //! `tests/api/paths.rs` compares the two paths.
 
+#[cfg(any(test, feature = "_fuzzing"))]
+pub(crate) mod check;
+
 use std::future::poll_fn;
 use std::mem::MaybeUninit;
 use std::pin::pin;

@@ -51,3 +51,33 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
         server.stop(LONG).expect("nobody is busy");
     });
 }
+
+#[test]
+fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
+    within("pages of dead letters", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let request = |method: &str, path: &str, body: &str| {
+            call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+        };
+        request("PUT", "", r#"{"name": "orders", "stages": {"a": {"filter": "error(\"no\")"}}}"#).expect(200);
+        request("POST", "/events", &serde_json::json!(vec![0; 300]).to_string()).expect(200);
+        let large = format!("\"{}\"", "x".repeat(1_000_000));
+        (0..10).for_each(|_| _ = request("POST", "/events", &large).expect(200));
+        until("all events fail", || request("GET", "", "").json()["status"]["stages"][0]["lag"] == 0);
+        for number in (0..300).filter(|number| ![2, 3, 290].contains(number)) {
+            request("DELETE", &format!("/dead/{number}"), "").expect(204);
+        }
+        let numbers = |query: &str| {
+            let letters = request("GET", &format!("/dead?{query}"), "").expect(200).lines();
+            letters.iter().map(|letter| letter["number"].as_i64().expect("a number")).collect::<Vec<_>>()
+        };
+        assert_eq!(numbers("limit=4"), [2, 3, 290, 300]);
+        assert_eq!(numbers("newest=true&from=299"), [290, 3, 2]);
+        assert_eq!(numbers("newest=true&from=1&done=true"), [1, 0]);
+        assert_eq!(numbers("from=289&limit=2&done=true"), [289, 290]);
+        assert_eq!(numbers("from=300"), Vec::from_iter(300..309), "the ninth letter reaches 8 MiB");
+        assert!(numbers("from=310").is_empty() && numbers("newest=true&from=299&stage=b").is_empty());
+        server.stop(LONG).expect("nobody is busy");
+    });
+}

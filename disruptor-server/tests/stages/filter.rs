@@ -27,3 +27,19 @@ fn readers_see_what_each_stage_saw() {
         }
     });
 }
+
+#[test]
+fn the_position_moves_during_a_run_of_dead_letters() {
+    within("the position moves during a run of dead letters", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let filter = "def big: reduce range(60) as $_ (1; [., .]); if . < 3 then error else big == big end";
+        let text = format!("name: orders\nstages: {{check: {{filter: '{filter}'}}}}");
+        let pipeline = create(scratch.path(), &text, &StageKinds::default());
+        pipeline.stop(LONG);
+        publish(&pipeline, (0..4).map(|number| number.to_string()));
+        pipeline.start();
+        testkit::until("the stage is past the failures", || pipeline.status().stages[0].position >= 3);
+        assert!(pipeline.stop(LONG).is_empty());
+        assert_eq!(pipeline.status().stages[0].position, 3, "the last event was interrupted");
+    });
+}

@@ -22,6 +22,11 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
+    /// Returns a value that is equal for fingerprints that [begin alike](Self::begins_like).
+    pub(super) fn beginning(&self) -> u32 {
+        self.head
+    }
+
     /// Whether both files are long and start with the same bytes. Fingerprints give no other indication that
     /// one file may be a prefix of the other.
     pub(super) fn begins_like(&self, other: &Self) -> bool {

@@ -1,6 +1,7 @@
 //! The thread of a file input. It scans for files, stores the results of the scan, and then reads the files.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{ErrorKind, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often positions are stored while a long file is read.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
+const FILES_PER_STORE_INTERVAL: usize = 1_000;
 
 /// If a file isn't written to for this long, it is closed, and an unterminated last line is treated as
 /// complete.
@@ -54,6 +56,8 @@ pub(super) struct Follower {
     stored: Instant,
     /// Whether any position has advanced since the positions were last stored.
     has_advanced: bool,
+    /// Whether the positions must be stored at the end of this scan, because a file has an error.
+    is_store_due: bool,
     tails: BTreeMap<u64, Tail>,
     blocked: BTreeMap<u64, Blocked>,
 }
@@ -91,6 +95,7 @@ impl Follower {
             scanner: Scanner::default(),
             stored: Instant::now(),
             has_advanced: false,
+            is_store_due: false,
             tails: BTreeMap::new(),
             blocked: BTreeMap::new(),
             input,
@@ -152,6 +157,12 @@ impl Follower {
         Ok(())
     }
 
+    /// Each store writes the positions of all files, so the interval grows with the number of files.
+    fn has_store_interval_passed(&self) -> bool {
+        let intervals = self.known.files.len().div_ceil(FILES_PER_STORE_INTERVAL).max(1);
+        self.stored.elapsed() >= STORE_INTERVAL * intervals as u32
+    }
+
     fn store(&mut self) -> Result<(), Stop> {
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
         self.positions.store(&self.known)?;
@@ -185,7 +196,8 @@ impl Follower {
         for (number, entry) in scan.in_order() {
             is_complete &= self.follow(number, entry)?;
         }
-        if self.has_advanced && (self.stored.elapsed() >= STORE_INTERVAL || self.is_local) {
+        let is_due = std::mem::take(&mut self.is_store_due) || self.is_local;
+        if self.has_advanced && (is_due || self.has_store_interval_passed()) {
             self.store()?;
         }
         if is_complete {
@@ -199,12 +211,14 @@ impl Follower {
         let progress = Arc::clone(&self.feed.progress);
         scan.notes.iter().for_each(|note| progress.warn(note.clone()));
         scan.matches.skipped.iter().for_each(|reason| progress.skip(reason.clone()));
+        let listed = scan.entries.iter().filter(|it| !it.is_held());
+        let listed = LazyCell::new(|| listed.map(|it| it.id).collect::<HashSet<_>>());
         for known in &mut self.known.files {
             let Some(earlier) = before.get(known.number).filter(|it| !it.is_gone && !it.is_left_out) else {
                 continue;
             };
             let (name, has_left) = (&earlier.name, known.id != earlier.id || known.is_gone);
-            let is_truncated = has_left && scan.entries.iter().any(|it| it.id == earlier.id && !it.is_held());
+            let is_truncated = has_left && listed.contains(&earlier.id);
             if is_truncated {
                 let window = "lines written just before that are lost unless a copy has them";
                 progress.warn(format!("{name} was truncated: {window}; rotation by renaming is safe"));
@@ -271,7 +285,8 @@ impl Follower {
         let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
         self.blocked.insert(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
         self.known(number).is_invalid |= is_invalid;
-        self.store().map(|()| true)
+        (self.has_advanced, self.is_store_due) = (true, true);
+        Ok(true)
     }
 
     fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, Failure> {
@@ -321,7 +336,7 @@ impl Follower {
             if self.feed.progress.is_stopped() {
                 return Err(Failure::Io(Stop::Asked));
             }
-            if self.stored.elapsed() >= STORE_INTERVAL {
+            if self.has_store_interval_passed() {
                 self.store().map_err(Failure::Io)?;
             }
         }

@@ -1,6 +1,6 @@
 //! What an input stores about its files. `docs/reference/formats.md` describes the format.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime};
@@ -31,7 +31,7 @@ pub(super) struct Known {
     #[serde(default)]
     pub(super) version: Version,
     /// The length and SHA-256 of the file's first bytes.
-    head: (usize, String),
+    pub(super) head: (usize, String),
     /// The fingerprint is stored before the bytes are read, so it covers every byte that may have been
     /// published. Positions stored by the first release have no fingerprint.
     #[serde(default)]
@@ -149,6 +149,9 @@ pub(super) struct AllKnown {
     /// ours.
     #[serde(default)]
     pub(super) foreign: BTreeSet<PathBuf>,
+    /// The indices of the files by their origins without a rotation suffix. It is built on first use.
+    #[serde(skip)]
+    families: Option<HashMap<String, Vec<usize>>>,
 }
 
 impl AllKnown {
@@ -186,12 +189,17 @@ impl AllKnown {
         else {
             return false;
         };
-        let earlier = self
-            .files
-            .iter_mut()
-            .filter(|it| it.number != number && it.schema.is_some() && without_suffix(&it.origin) == name);
-        let Some(schema) = earlier.max_by_key(|it| it.version.modified).and_then(|it| it.schema.take())
-        else {
+        let families = self.families.get_or_insert_with(|| {
+            let mut families = HashMap::<_, Vec<_>>::new();
+            for (at, known) in self.files.iter().enumerate() {
+                families.entry(without_suffix(&known.origin).to_owned()).or_default().push(at);
+            }
+            families
+        });
+        let has_schema = |at: &&usize| self.files[**at].number != number && self.files[**at].schema.is_some();
+        let earlier =
+            families[&name].iter().filter(has_schema).max_by_key(|at| self.files[**at].version.modified);
+        let Some(schema) = earlier.copied().and_then(|at| self.files[at].schema.take()) else {
             return false;
         };
         let known = self.get(number).expect("it was just found");
@@ -204,13 +212,14 @@ impl AllKnown {
         let mut known = Known { number: self.next, origin: entry.name.clone(), ..Known::default() };
         known.found_as(entry);
         known.version = entry.version;
-        self.next += 1;
+        (self.next, self.families) = (self.next + 1, None);
         self.files.push(known);
         self.files.len() - 1
     }
 
     /// Forgets the oldest of the files that no longer exist.
     pub(super) fn forget(&mut self) {
+        self.families = None;
         let gone = self.files.iter().filter(|known| known.is_gone).count();
         let mut surplus = gone.saturating_sub(MAX_GONE_FILES);
         self.files.retain(|known| {

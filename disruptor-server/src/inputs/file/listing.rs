@@ -1,6 +1,7 @@
 //! Finds the files of an input: those that match its path, and their rotated versions.
 
 use std::collections::{BTreeSet, HashSet};
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirEntryExt, FileTypeExt};
@@ -91,10 +92,11 @@ impl Selector {
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
         let mut listing = Listing::default();
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let names: Vec<_> =
-            files.filter(|it| ids.iter().any(|id| id.inode == it.ino())).map(|it| it.file_name()).collect();
+        let inodes: HashSet<_> = ids.iter().map(|id| id.inode).collect();
+        let names: HashSet<_> =
+            files.filter(|it| inodes.contains(&it.ino())).map(|it| it.file_name()).collect();
         if !names.is_empty() {
-            let role = |name: &str| names.iter().any(|it| it == name).then_some(Role::Rotated { since: 0 });
+            let role = |name: &str| names.contains(OsStr::new(name)).then_some(Role::Rotated { since: 0 });
             // If the directory can't be listed, the file is reported as gone.
             let _ = self.add(&self.directory, role, &mut listing);
         }

@@ -4,8 +4,9 @@
 //! matched to at most one file, so files with the same beginning can't be mistaken for each other. An
 //! unmatched file is a copy if it is a prefix of another file. Otherwise it is new.
 
+use std::cell::{LazyCell, OnceCell};
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use disruptor_api::FileInput;
 
 use super::content::Fingerprint;
 use super::entry::{Entry, Role};
+use super::index::{Missing, Names, Starts};
 use super::known::{AllKnown, Known};
 use super::listing::{Selector, naming, without_compression, without_suffix};
 use super::tail::{checksum_of, options};
@@ -62,16 +64,32 @@ pub(super) fn match_files(
     rules: &Rules<'_>,
 ) -> io::Result<Matches> {
     let (known_of, entry_of) = (vec![None; entries.len()], vec![None; all.files.len()]);
-    let (postponed, dropped, result) = Default::default();
-    let mut matcher = Matcher { all, entries, rules, known_of, entry_of, postponed, dropped, result };
+    let (postponed, dropped, failed, names, starts, result) = Default::default();
+    let mut matcher = Matcher {
+        all,
+        entries,
+        rules,
+        known_of,
+        entry_of,
+        postponed,
+        dropped,
+        failed,
+        names,
+        starts,
+        result,
+    };
     matcher.match_by_inode()?;
     let unmatched = matcher.unmatched()?;
+    let invalid: Vec<_> =
+        (0..matcher.entry_of.len()).filter(|at| matcher.all.files[*at].is_invalid).collect();
     for index in &unmatched {
-        matcher.attempt(*index, Matcher::match_correction)?;
+        matcher.attempt(*index, |matcher, index| matcher.match_correction(index, &invalid))?;
     }
-    matcher.hand_over_to_copies(&unmatched)?;
+    let is_unmatched = unmatched.iter().copied().collect();
+    matcher.hand_over_to_copies(&is_unmatched)?;
+    let missing = matcher.missing();
     for index in &unmatched {
-        matcher.attempt(*index, |matcher, index| matcher.match_by_content(index, &unmatched))?;
+        matcher.attempt(*index, |matcher, index| matcher.match_by_content(index, &is_unmatched, &missing))?;
     }
     Ok(matcher.finish())
 }
@@ -84,9 +102,14 @@ struct Matcher<'a> {
     known_of: Vec<Option<usize>>,
     entry_of: Vec<Option<usize>>,
     /// Entries whose decision is postponed to a later scan.
-    postponed: Vec<usize>,
+    postponed: HashSet<usize>,
     /// The numbers of files that are no longer copies.
-    dropped: Vec<u64>,
+    dropped: HashSet<u64>,
+    /// The entries that have an error in `result`.
+    failed: HashSet<usize>,
+    /// These are built on first use, because most scans find no new file.
+    names: OnceCell<Names>,
+    starts: OnceCell<Starts>,
     result: Matches,
 }
 
@@ -97,20 +120,45 @@ impl Matcher<'_> {
         index: usize,
         step: impl FnOnce(&mut Self, usize) -> io::Result<()>,
     ) -> io::Result<()> {
-        if self.known_of[index].is_some() || self.result.errors.iter().any(|(it, _)| *it == index) {
+        if self.known_of[index].is_some() || self.failed.contains(&index) {
             return Ok(());
         }
         match step(self, index) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
-            Err(error) => self.result.errors.push((index, error)),
+            Err(error) => {
+                self.failed.insert(index);
+                self.result.errors.push((index, error));
+            }
             Ok(()) => {}
         }
         Ok(())
     }
 
     fn link(&mut self, known: usize, index: usize) {
-        self.entry_of.resize(self.all.files.len(), None);
         (self.entry_of[known], self.known_of[index]) = (Some(index), Some(known));
+        self.names.get_mut().into_iter().for_each(|names| names.add(&self.entries[index].name, known));
+    }
+
+    /// Adds a file to the known files, and returns its index there.
+    fn add(&mut self, index: usize) -> usize {
+        let at = self.all.add(&self.entries[index]);
+        self.entry_of.push(None);
+        self.names.get_mut().into_iter().for_each(|names| names.add(&self.entries[index].name, at));
+        at
+    }
+
+    fn starts(&self) -> &Starts {
+        self.starts.get_or_init(|| Starts::new(self.entries))
+    }
+
+    /// Returns the entries that may continue known content.
+    fn continuations(&self, known: &Known) -> Vec<usize> {
+        self.starts().with_head(&known.head)
+    }
+
+    /// Returns the known files that may have this name or origin.
+    fn named(&self, name: &str) -> &[usize] {
+        self.names.get_or_init(|| Names::new(&self.all.files)).get(name)
     }
 
     /// Assigns known content to a file, and extends the known content to cover the rest of the file.
@@ -159,7 +207,8 @@ impl Matcher<'_> {
     /// Whether a program writes to a file of this name. Such a file is never treated as a copy.
     fn is_live(&self, entry: &Entry) -> bool {
         let selector = self.rules.selector;
-        let was_live = || self.all.files.iter().any(|it| it.origin == entry.name && it.copy_of.is_none());
+        let is_original = |it: &Known| it.origin == entry.name && it.copy_of.is_none();
+        let was_live = || self.named(&entry.name).iter().any(|at| is_original(&self.all.files[*at]));
         matches!(entry.role, Role::Named)
             && (selector.single_file().is_some() || selector.naming(&entry.name).is_none() && was_live())
     }
@@ -185,7 +234,7 @@ impl Matcher<'_> {
                     known.found_as(entry);
                     matcher.link(at, index);
                 } else if known.copy_of.is_some() {
-                    matcher.dropped.push(known.number);
+                    matcher.dropped.insert(known.number);
                 } else {
                     let result = known
                         .is_continued_by(entry)
@@ -246,16 +295,12 @@ impl Matcher<'_> {
     }
 
     /// Matches a file in which an error was corrected. The editor may have kept the original as a backup.
-    fn match_correction(&mut self, index: usize) -> io::Result<()> {
-        for at in 0..self.all.files.len() {
+    fn match_correction(&mut self, index: usize, invalid: &[usize]) -> io::Result<()> {
+        for &at in invalid {
             let (known, backup) = (&self.all.files[at], self.entry_of[at]);
             let is_rotated =
-                backup.is_some_and(|it| self.rules.selector.naming(&self.entries[it].name).is_some());
-            if known.is_invalid
-                && known.published > 0
-                && !is_rotated
-                && self.is_rewritten(known, &self.entries[index])?
-            {
+                || backup.is_some_and(|it| self.rules.selector.naming(&self.entries[it].name).is_some());
+            if known.published > 0 && !is_rotated() && self.is_rewritten(known, &self.entries[index])? {
                 self.restart(at, index)?;
                 return backup.map_or(Ok(()), |backup| self.leave_out(backup, None));
             }
@@ -265,15 +310,19 @@ impl Matcher<'_> {
 
     /// If the file of some known content has disappeared, continues reading from the longest copy that an
     /// earlier scan found.
-    fn hand_over_to_copies(&mut self, unmatched: &[usize]) -> io::Result<()> {
+    fn hand_over_to_copies(&mut self, unmatched: &HashSet<usize>) -> io::Result<()> {
+        let mut copies_of = HashMap::<_, Vec<_>>::new();
+        for (at, copy) in self.all.files.iter().enumerate() {
+            copy.copy_of.into_iter().for_each(|original| copies_of.entry(original).or_default().push(at));
+        }
         for at in 0..self.entry_of.len() {
             let known = &self.all.files[at];
             if self.entry_of[at].is_some() || known.is_gone || known.is_left_out {
                 continue;
             }
-            let copies =
-                self.all.files.iter().zip(&self.entry_of).filter(|(it, _)| it.copy_of == Some(known.number));
-            let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, (*index)?)));
+            let copies = copies_of.get(&known.number).into_iter().flatten();
+            let copies = copies.map(|copy| (&self.all.files[*copy], self.entry_of[*copy]));
+            let copies = copies.filter_map(|(copy, index)| Some((copy.length(), copy.number, index?)));
             let Some((length, number, index)) = copies.max() else { continue };
             // A newer file may contain more of the content.
             let has_more = |it: &usize| {
@@ -282,7 +331,9 @@ impl Matcher<'_> {
                     && (length < known.length()
                         || !self.is_live(entry) && self.entries[index].is_prefix_of(entry).unwrap_or(false))
             };
-            if unmatched.iter().any(has_more) || length < known.length() && length <= known.consumed() {
+            if self.continuations(known).iter().filter(|it| unmatched.contains(it)).any(has_more)
+                || length < known.length() && length <= known.consumed()
+            {
                 continue;
             }
             if length < known.length() {
@@ -291,28 +342,33 @@ impl Matcher<'_> {
                     .skipped
                     .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
             }
-            self.dropped.push(number);
+            self.dropped.insert(number);
             self.known_of[index] = None;
             self.attempt(index, |matcher, index| matcher.assign(at, index))?;
         }
         Ok(())
     }
 
-    /// Returns the known contents that aren't matched to a file yet, longest first.
-    fn missing(&self) -> Vec<usize> {
+    /// Returns the known contents that aren't matched to a file yet.
+    fn missing(&self) -> Missing {
         let is_missing =
             |at: &usize| self.entry_of[*at].is_none() && !self.dropped.contains(&self.all.files[*at].number);
-        let mut missing: Vec<_> = (0..self.entry_of.len()).filter(is_missing).collect();
+        Missing::new(&self.all.files, (0..self.entry_of.len()).filter(is_missing))
+    }
+
+    fn match_by_content(
+        &mut self,
+        index: usize,
+        unmatched: &HashSet<usize>,
+        all: &Missing,
+    ) -> io::Result<()> {
+        let entry = self.entries[index].clone();
+        let (fingerprint, is_live) = (entry.fingerprint()?, self.is_live(&entry));
+        let mut missing = all.candidates(&entry, &fingerprint)?;
+        missing.retain(|at| self.entry_of[*at].is_none());
         missing.sort_by_key(|at| {
             (Reverse(self.all.files[*at].length()), self.all.files[*at].is_gone, Reverse(*at))
         });
-        missing
-    }
-
-    fn match_by_content(&mut self, index: usize, unmatched: &[usize]) -> io::Result<()> {
-        let entry = self.entries[index].clone();
-        let (fingerprint, is_live, mut missing) =
-            (entry.fingerprint()?, self.is_live(&entry), self.missing());
         if is_live {
             // This file can only be a new version of the previous file with the same name, and only if the
             // previous file wasn't rotated.
@@ -320,13 +376,14 @@ impl Matcher<'_> {
                 let known = &self.all.files[*at];
                 let has_it = |it: &usize| {
                     *it != index
+                        && unmatched.contains(it)
                         && self.known_of[*it].is_none()
                         && known.is_continued_by(&self.entries[*it]).unwrap_or(false)
                 };
                 let is_moved_back = known.name != entry.name && known.id.is_same(&entry.id);
                 (known.name == entry.name && !known.is_replaced || is_moved_back)
                     && !known.is_left_out
-                    && !unmatched.iter().any(has_it)
+                    && !self.continuations(known).iter().any(has_it)
             });
         }
         // A file is new if it has a different name and appeared after the known file was gone.
@@ -367,7 +424,7 @@ impl Matcher<'_> {
             }
             if known.name == entry.name && matches!(entry.role, Role::Named) {
                 if self.rules.waits && (is_settling(known) || is_alike && entry.version.age() < SETTLE_TIME) {
-                    self.postponed.push(index);
+                    self.postponed.insert(index);
                     return Ok(());
                 }
             } else if is_alike && !matches!(entry.role, Role::Named) && known.is_read() {
@@ -378,11 +435,11 @@ impl Matcher<'_> {
         if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
             return self.leave_out(index, None);
         }
-        for known in self.all.files.iter_mut().filter(|known| known.name == entry.name) {
-            known.is_replaced = true;
+        for at in self.named(&entry.name).to_vec() {
+            let known = &mut self.all.files[at];
+            known.is_replaced |= known.name == entry.name;
         }
-        let at = self.all.add(&entry);
-        self.entry_of.push(None);
+        let at = self.add(index);
         self.assign(at, index)
     }
 
@@ -416,7 +473,8 @@ impl Matcher<'_> {
     fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
         let entry = &self.entries[index];
         let is_decided = |it: &usize| self.content_of(*it).is_some() || self.postponed.contains(it);
-        let mut others: Vec<_> = (0..self.entries.len()).filter(is_decided).collect();
+        let mut others = self.starts().alike(entry.start()?);
+        others.retain(is_decided);
         others.sort_by_key(|it| self.known_of[*it].is_some_and(|at| self.all.files[at].is_left_out));
         find(&others, |other| {
             let other = &self.entries[other];
@@ -434,7 +492,7 @@ impl Matcher<'_> {
     fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
         let (entry, other) = (&self.entries[index], &self.entries[original]);
         let Some(known) = self.content_of(original) else {
-            self.postponed.push(index);
+            self.postponed.insert(index);
             return Ok(());
         };
         let number = known.copy_of.unwrap_or(known.number);
@@ -446,7 +504,7 @@ impl Matcher<'_> {
     }
 
     fn leave_out(&mut self, index: usize, copy_of: Option<u64>) -> io::Result<()> {
-        let at = self.all.add(&self.entries[index]);
+        let at = self.add(index);
         (self.all.files[at].is_left_out, self.all.files[at].copy_of) = (true, copy_of);
         self.link(at, index);
         match self.assign(at, index) {
@@ -458,14 +516,16 @@ impl Matcher<'_> {
 
     fn finish(mut self) -> Matches {
         self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
-        let postponed: Vec<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
+        let postponed: HashSet<_> = self.postponed.iter().map(|index| &self.entries[*index].name).collect();
+        let listed = LazyCell::new(|| {
+            self.entries.iter().filter(|it| !it.is_held()).map(|it| &it.name).collect::<HashSet<_>>()
+        });
         for (known, entry) in self.all.files.iter_mut().zip(&self.entry_of) {
             if entry.is_none() && !known.is_gone {
                 let since = known.missing_since.get_or_insert_with(Instant::now);
                 known.is_gone =
-                    !self.rules.waits || since.elapsed() >= SETTLE_TIME && !postponed.contains(&&known.name);
-                known.is_replaced |=
-                    known.is_gone && self.entries.iter().any(|it| it.name == known.name && !it.is_held());
+                    !self.rules.waits || since.elapsed() >= SETTLE_TIME && !postponed.contains(&known.name);
+                known.is_replaced |= known.is_gone && listed.contains(&known.name);
                 self.result.has_changed |= known.is_gone;
             }
         }

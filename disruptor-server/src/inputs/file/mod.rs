@@ -18,6 +18,7 @@
 mod content;
 mod entry;
 mod follower;
+mod index;
 mod known;
 mod listing;
 mod matching;

@@ -1,0 +1,117 @@
+//! Lookups that keep a scan from comparing every new file with every other file. Each lookup may return more
+//! candidates than match, so the caller still checks each candidate.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::ops::Bound;
+
+use super::content::Fingerprint;
+use super::entry::{Entry, Role};
+use super::known::Known;
+use crate::auth::digest;
+
+/// The indices of known files by their names and origins.
+#[derive(Debug, Default)]
+pub(super) struct Names(HashMap<String, Vec<usize>>);
+
+impl Names {
+    pub(super) fn new(files: &[Known]) -> Self {
+        let mut names = Self::default();
+        for (at, known) in files.iter().enumerate() {
+            names.add(&known.name, at);
+            names.add(&known.origin, at);
+        }
+        names
+    }
+
+    pub(super) fn add(&mut self, name: &str, at: usize) {
+        let files = self.0.entry(name.to_owned()).or_default();
+        if files.last() != Some(&at) {
+            files.push(at);
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> &[usize] {
+        self.0.get(name).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// The indices of a scan's entries by their first bytes. An unreadable entry has no bytes, so it is a
+/// candidate for everything.
+#[derive(Debug)]
+pub(super) struct Starts {
+    entries: BTreeMap<Vec<u8>, Vec<usize>>,
+    lengths: BTreeSet<usize>,
+    /// For each length that was asked for, the entries by the hash of that many bytes.
+    heads: RefCell<HashMap<usize, HashMap<String, Vec<usize>>>>,
+}
+
+impl Starts {
+    pub(super) fn new(all: &[Entry]) -> Self {
+        let mut entries = BTreeMap::<_, Vec<_>>::new();
+        for (index, entry) in all.iter().enumerate() {
+            entries.entry(entry.start().unwrap_or_default().to_vec()).or_default().push(index);
+        }
+        Self { lengths: entries.keys().map(Vec::len).collect(), entries, heads: RefCell::default() }
+    }
+
+    /// Returns the entries whose first bytes are a prefix or an extension of `start`, in ascending order.
+    pub(super) fn alike(&self, start: &[u8]) -> Vec<usize> {
+        let shorter = self.lengths.range(..start.len()).filter_map(|end| self.entries.get(&start[..*end]));
+        let later = self.entries.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        let longer = later.take_while(|(bytes, _)| bytes.starts_with(start)).map(|(_, entries)| entries);
+        let mut alike: Vec<_> = shorter.chain(longer).flatten().copied().collect();
+        alike.sort_unstable();
+        alike
+    }
+
+    /// Returns the entries that begin with a known file's head.
+    pub(super) fn with_head(&self, (length, sha256): &(usize, String)) -> Vec<usize> {
+        let mut heads = self.heads.borrow_mut();
+        let by_hash = heads.entry(*length).or_insert_with(|| {
+            let mut by_hash = HashMap::<_, Vec<_>>::new();
+            for (start, entries) in self.entries.iter().filter(|(start, _)| start.len() >= *length) {
+                by_hash.entry(digest(&start[..*length])).or_default().extend(entries);
+            }
+            by_hash
+        });
+        by_hash.get(sha256).cloned().unwrap_or_default()
+    }
+}
+
+/// The indices of the known files that a scan hasn't found by their inodes.
+#[derive(Debug, Default)]
+pub(super) struct Missing {
+    names: Names,
+    /// By the length and the hash of their heads.
+    heads: BTreeMap<usize, HashMap<String, Vec<usize>>>,
+    /// The files that may still reappear, by the checksum of their first block.
+    beginnings: HashMap<u32, Vec<usize>>,
+}
+
+impl Missing {
+    pub(super) fn new(files: &[Known], missing: impl Iterator<Item = usize>) -> Self {
+        let mut all = Self::default();
+        for at in missing {
+            let Known { name, head: (length, sha256), fingerprint, is_gone, .. } = &files[at];
+            all.names.add(name, at);
+            all.heads.entry(*length).or_default().entry(sha256.clone()).or_default().push(at);
+            if let Some(fingerprint) = fingerprint.filter(|_| !*is_gone) {
+                all.beginnings.entry(fingerprint.beginning()).or_default().push(at);
+            }
+        }
+        all
+    }
+
+    /// Returns the files that have the entry's name, or begin like the entry.
+    pub(super) fn candidates(&self, entry: &Entry, fingerprint: &Fingerprint) -> io::Result<Vec<usize>> {
+        let start = entry.start()?;
+        let heads = self.heads.range(..=start.len());
+        let heads = heads.filter_map(|(length, files)| files.get(&digest(&start[..*length])));
+        let alike = self.beginnings.get(&fingerprint.beginning());
+        let alike = alike.filter(|_| !matches!(entry.role, Role::Named));
+        let all: BTreeSet<_> = heads.chain(alike).flatten().chain(self.names.get(&entry.name)).collect();
+        Ok(all.into_iter().copied().collect())
+    }
+}
