@@ -168,10 +168,12 @@ impl<D: Declaration> fmt::Debug for Served<D> {
 }
 
 fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, RequestError> {
-    // A query without parameters needs no body.
-    let body = if body.trim_ascii().is_empty() { b"null" } else { body };
-    serde_json::from_slice(body)
-        .map_err(|error| RequestError::Invalid(format!("the query is invalid: {error}")))
+    let parsed = match body.trim_ascii() {
+        // A query without parameters needs no body.
+        [] => serde_json::from_slice(b"null").map_err(|_| "the request has no body".to_owned()),
+        _ => serde_json::from_slice(body).map_err(|error| error.to_string()),
+    };
+    parsed.map_err(|reason| RequestError::Invalid(format!("the query is invalid: {reason}")))
 }
 
 fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Vec<u8>, RequestError> {

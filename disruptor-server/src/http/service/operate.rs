@@ -15,7 +15,7 @@ use crate::app::App;
 use crate::http::manage::blocking;
 use crate::http::problem::{Failure, OtherResponses, json};
 use crate::http::{Path, Payload, Shared, find};
-use crate::services::Action;
+use crate::services::{Action, ServiceHost};
 use crate::util::log;
 
 /// Show the state of a service on this server
@@ -56,7 +56,8 @@ pub(in crate::http) async fn skip_input(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    operate(&app, service, Action::Skip(parse::<AtSequence>(&body, "sequence")?.sequence)).await
 }
 
 /// Accept that a service has diverged
@@ -79,7 +80,8 @@ pub(in crate::http) async fn accept_divergence(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    operate(&app, service, Action::AcceptDivergence(parse::<AtSequence>(&body, "sequence")?.sequence)).await
 }
 
 /// Restart a failed service on this server
@@ -99,7 +101,8 @@ pub(in crate::http) async fn restart_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Restart).await
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    operate(&app, service, Action::Restart).await
 }
 
 /// Take a snapshot of a service's state
@@ -119,7 +122,8 @@ pub(in crate::http) async fn take_snapshot(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Snapshot).await
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    operate(&app, service, Action::Snapshot).await
 }
 
 /// Switch a service to a version of its behaviour
@@ -141,7 +145,8 @@ pub(in crate::http) async fn upgrade_service(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, Failure> {
-    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
+    let service = service_of(&*find(&app, &pipeline)?)?;
+    operate(&app, service, Action::Upgrade(parse::<Upgrade>(&body, "version")?.version)).await
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
@@ -151,8 +156,7 @@ fn parse<T: DeserializeOwned>(body: &[u8], field: &str) -> Result<T, Failure> {
     })
 }
 
-async fn operate(app: &App, name: &str, action: Action) -> Result<Response, Failure> {
-    let service = service_of(&*find(app, name)?)?;
+async fn operate(app: &App, service: Arc<ServiceHost>, action: Action) -> Result<Response, Failure> {
     let (host, cluster) = (Arc::clone(&service), app.cluster.clone());
     let run = move || match (action, cluster) {
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
@@ -163,7 +167,7 @@ async fn operate(app: &App, name: &str, action: Action) -> Result<Response, Fail
         Error::Failed(error) => failure(&service, Route::Query, CallError::Failed(error).into()),
         error => Failure::new(StatusCode::CONFLICT, error.to_string()),
     })?;
-    log(format_args!("service `{name}`: an operator {action}"));
+    log(format_args!("service `{}`: an operator {action}", service.name));
     // If the recovery is short, the response shows whether the action has helped.
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     while service.status().phase == ServicePhase::Recovering && Instant::now() < deadline {
