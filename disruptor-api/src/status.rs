@@ -142,7 +142,8 @@ pub struct PipelineStatus {
     /// Why the pipeline isn't accepting events. Absent while the pipeline accepts events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The state of the service whose log this pipeline is. `stages` then lists the service's declared stages.
+    /// The state of the service whose log this pipeline is. `stages` then lists the service's declared
+    /// stages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceStatus>,
     /// The name of the service whose output events this pipeline holds.

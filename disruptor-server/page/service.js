@@ -40,7 +40,7 @@ export function updateService({ name: pipeline, service, outputs_of: owner }) {
   }
   const { phase, processed, committed, version, timers, recovery, skips } = service;
   const doing = recovery
-    ? `The service is replaying the log from ${recovery.from} to ${recovery.to}, and has reached ${processed}.`
+    ? `The service is replaying the log from ${recovery.from} to ${recovery.to}, and is at ${processed}.`
     : `The service has applied ${processed} of ${committed} log entries.`;
   const skipped = skips.length > 0 ? ` Skipped inputs: ${skips.join(", ")}.` : "";
   setText(summary, `Phase: ${phase}. Version: ${version}. Timers: ${count(timers)}. ${doing}${skipped}`);

@@ -51,9 +51,8 @@ pub struct Arguments {
 
 /// Serve durable services and event streams over HTTP
 #[derive(Debug, Parser)]
-#[command(
-    after_help = "SIGTERM and Ctrl-C stop the server after in-flight requests finish. SIGHUP reloads its config."
-)]
+#[command(after_help = "SIGTERM and Ctrl-C stop the server after in-flight requests finish. \
+                  SIGHUP reloads its config.")]
 struct Program {
     #[command(flatten)]
     server: Arguments,

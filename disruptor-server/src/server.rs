@@ -34,8 +34,8 @@ use crate::{Error, http, memory, tls};
 /// stages also have threads, and responses are delayed if all threads compete for the CPUs.
 const MAX_DEFAULT_THREADS: usize = 8;
 
-/// How long the server waits for its services to recover before it serves requests. A short recovery therefore
-/// raises no alert, and a long one can be monitored.
+/// How long the server waits for its services to recover before it serves requests. A short recovery
+/// therefore raises no alert, and a long one can be monitored.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a thread for blocking requests outlives its last request.
@@ -326,7 +326,8 @@ impl Running {
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
         let mut stages = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
-        // A snapshot spares the next start a replay. The cluster has already detached the replicated services.
+        // A snapshot spares the next start a replay. The cluster has already detached the replicated
+        // services.
         app.pipelines.kinds().services.all().for_each(|service| service.backend.stop());
         stages.extend(app.pipelines.close(left()));
         drop(traces);

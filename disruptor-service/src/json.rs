@@ -7,7 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Implements [`Encode`](crate::Encode) and [`Decode`](crate::Decode) with JSON, for types that implement
-/// serde's `Serialize` and `Deserialize`. Give a new field `#[serde(default)]`, so that older data still loads.
+/// serde's `Serialize` and `Deserialize`. Give a new field `#[serde(default)]`, so that older data still
+/// loads.
 ///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]
@@ -34,9 +35,9 @@ macro_rules! stored_as_json {
     )+};
 }
 
-/// Implements [`State`](crate::State) with JSON, for types that implement serde's `Serialize` and `Deserialize`.
-/// Use ordered collections such as `BTreeMap`, because equal states must produce equal bytes. For a state with
-/// timers, implement the trait yourself.
+/// Implements [`State`](crate::State) with JSON, for types that implement serde's `Serialize` and
+/// `Deserialize`. Use ordered collections such as `BTreeMap`, because equal states must produce equal bytes.
+/// For a state with timers, implement the trait yourself.
 #[macro_export]
 macro_rules! state_as_json {
     ($($type:ty),+ $(,)?) => {$(

@@ -47,8 +47,8 @@ impl Replies {
     }
 }
 
-/// Runs the pipeline while `$drive` publishes, and returns the result of `$drive`. This is a macro because the
-/// producer's type has no name.
+/// Runs the pipeline while `$drive` publishes, and returns the result of `$drive`. This is a macro because
+/// the producer's type has no name.
 macro_rules! run {
     ($journal:ident, $accounts:ident, $replies:ident, $drive:expr) => {
         disruptor! {

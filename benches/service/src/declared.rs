@@ -87,7 +87,8 @@ pub(crate) fn recovery(directory: &Path, calls: usize) -> Outcome<Run> {
     Ok(Run { seconds, checksum: bank.query(Accounts::checksum)?.value })
 }
 
-/// Prints how long snapshots of a large state delay calls, and how long a recovery from such a snapshot takes.
+/// Prints how long snapshots of a large state delay calls, and how long a recovery from such a snapshot
+/// takes.
 pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Outcome<()> {
     println!("{accounts} accounts; the longest of {rounds} snapshots; times in ms");
     println!(

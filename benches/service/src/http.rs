@@ -52,8 +52,8 @@ pub(crate) fn compare(directory: &Path, rounds: usize, scale: f64) -> Outcome<()
     Ok(())
 }
 
-/// Each client sends a request, waits for the response, and continues. Returns thousands of responses per second.
-/// `keys` is the prefix of the idempotency keys, if the requests have keys.
+/// Each client sends a request, waits for the response, and continues. Returns thousands of responses per
+/// second. `keys` is the prefix of the idempotency keys, if the requests have keys.
 async fn closed_loop(address: &str, route: &str, keys: Option<usize>, limit: Duration) -> Outcome<f64> {
     let head: Arc<str> = Arc::from(format!(
         "POST /api/v1/disruptor/{route} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\

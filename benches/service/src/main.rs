@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Both sides use the same handlers, arrows, ring size and wait strategy, sync every batch, and deliver every
-//! reply to the caller. Their replies must have the same checksum. `SCALE` multiplies all counts and durations.
+//! reply to the caller. Their replies must have the same checksum. `SCALE` multiplies all counts and
+//! durations.
 
 mod bank;
 mod by_hand;

@@ -174,7 +174,8 @@ impl Service {
         show(shared.output, &row(shared, &name, &status), FIELDS)?;
         if let Some(it) = status.snapshot.as_ref().filter(|_| !shared.output.is_data()) {
             println!();
-            let row = json!({"snapshot_at": it.sequence, "bytes": it.bytes, "time": it.time, "pause": duration(it.pause)});
+            let pause = duration(it.pause);
+            let row = json!({"snapshot_at": it.sequence, "bytes": it.bytes, "time": it.time, "pause": pause});
             show(shared.output, &row, &["snapshot_at", "bytes", "time", "pause"])?;
         }
         if let Some(problem) = &status.snapshot_problem {

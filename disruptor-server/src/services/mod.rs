@@ -6,7 +6,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `served` | what users pass to the builder, and the conversion between HTTP bodies and the service's types |
+//! | `served` | what users pass to the builder; converts between HTTP bodies and the service's types |
 //! | `host` | runs a service while both of its pipelines are open |
 //! | `replica` | whether this server's replica may lead |
 //! | `report` | the service's status, stages and topology as the API shows them |
@@ -178,8 +178,8 @@ impl Services {
         Ok(())
     }
 
-    /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't use.
-    /// `targets` maps the pipelines that the definition's stages publish to, to their locations.
+    /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't
+    /// use. `targets` maps the pipelines that the definition's stages publish to, to their locations.
     pub(crate) fn problems(
         &self,
         definition: &Definition,

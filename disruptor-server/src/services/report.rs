@@ -54,7 +54,8 @@ impl ServiceHost {
         }
     }
 
-    /// Returns each declared stage with its direct upstream stages. Every stage comes after its upstream stages.
+    /// Returns each declared stage with its direct upstream stages. Every stage comes after its upstream
+    /// stages.
     fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
         let rows = self.backend.declaration().0.stages;
         let mut order = Vec::new();

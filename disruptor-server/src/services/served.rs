@@ -60,7 +60,8 @@ pub(crate) type Responding<'a> = BoxFuture<'a, Result<Vec<u8>, RequestError>>;
 /// }
 ///
 /// fn main() -> std::process::ExitCode {
-///     let counter = Served::new(Counter { count: Total(0) }.service()).query(|total: &Total, (): ()| total.0);
+///     let counter = Served::new(Counter { count: Total(0) }.service());
+///     let counter = counter.query(|total: &Total, (): ()| total.0);
 ///     Server::builder().service("counter", counter).main()
 /// }
 /// ```
@@ -73,8 +74,9 @@ pub struct Served<D: Declaration> {
 }
 
 impl<D: Declaration> Served<D> {
-    /// Serves a service whose inputs and replies are JSON over HTTP, however the service stores them. An input
-    /// of the type `Vec<u8>` or `String` is the request's body itself, which the service's stages parse.
+    /// Serves a service whose inputs and replies are JSON over HTTP, however the service stores them. An
+    /// input of the type `Vec<u8>` or `String` is the request's body itself, which the service's stages
+    /// parse.
     ///
     /// Pass the builder that the declaration's method `service` returns. To also call the service from your
     /// program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The server opens
@@ -100,9 +102,9 @@ impl<D: Declaration> Served<D> {
         Self { service: service.into(), parse: Box::new(parse), respond: Box::new(respond), query: None }
     }
 
-    /// Like [`new`](Self::new), for inputs and replies that don't implement the traits of `serde`. `parse` turns
-    /// a request's body into an input, and the client gets its error with status 400. `show` turns a reply into
-    /// a value that is sent as JSON.
+    /// Like [`new`](Self::new), for inputs and replies that don't implement the traits of `serde`. `parse`
+    /// turns a request's body into an input, and the client gets its error with status 400. `show` turns a
+    /// reply into a value that is sent as JSON.
     pub fn with_formats<R: Serialize>(
         service: impl Into<Service<D>>,
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
@@ -133,8 +135,8 @@ impl<D: Declaration> Served<D> {
         Self { query: Some(query), ..self }
     }
 
-    /// Like [`query`](Self::query), for a stage with several workers. `read` runs on every worker, and `combine`
-    /// makes one reply from the results.
+    /// Like [`query`](Self::query), for a stage with several workers. `read` runs on every worker, and
+    /// `combine` makes one reply from the results.
     pub fn query_workers<S, Q, P, R, const STAGE: usize>(
         self,
         read: impl Fn(&S, &Q) -> P + Send + Sync + 'static,
@@ -186,8 +188,8 @@ fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Vec<u8>, Reques
     Ok(text)
 }
 
-/// Checks that the service can decode the input again after it has stored the input. For example, JSON stores an
-/// infinite number as `null`. An input that can't be decoded would stop the service.
+/// Checks that the service can decode the input again after it has stored the input. For example, JSON stores
+/// an infinite number as `null`. An input that can't be decoded would stop the service.
 fn check_round_trip<D: Declaration>(input: &mut D::Input) -> Result<(), BoxError> {
     thread_local! {
         static BUFFER: RefCell<EncodeBuffer> = RefCell::new(EncodeBuffer::new());

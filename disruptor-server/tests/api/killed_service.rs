@@ -40,8 +40,8 @@ struct Slot {
     outcome: Outcome,
 }
 
-/// Takes an amount from an account and holds it, or pays an earlier hold out to an account. A hold that nobody
-/// claims returns to its account when its timer fires.
+/// Takes an amount from an account and holds it, or pays an earlier hold out to an account. A hold that
+/// nobody claims returns to its account when its timer fires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Order {
     id: u64,
@@ -155,8 +155,8 @@ struct Response {
 fn call(address: &RwLock<Option<SocketAddr>>, order: &Order) -> Response {
     let body = json!(order).to_string();
     let request = format!(
-        "POST {ESCROW}/call HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: order-{}\r\nContent-Length: {}\r\n\r\n\
-         {body}",
+        "POST {ESCROW}/call HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: order-{}\r\n\
+         Content-Length: {}\r\n\r\n{body}",
         order.id,
         body.len()
     );
@@ -179,8 +179,8 @@ fn call(address: &RwLock<Option<SocketAddr>>, order: &Order) -> Response {
     response.expect("a reply")
 }
 
-/// Applies the calls in the order of their sequences, checks each reply, and returns the final balances and all
-/// outputs.
+/// Applies the calls in the order of their sequences, checks each reply, and returns the final balances and
+/// all outputs.
 fn model(calls: &[(Order, Response)]) -> ([i64; 4], Vec<Output>) {
     let (mut balances, mut outputs, mut time) = (OPENING_BALANCES, Vec::new(), 0);
     // The open holds with their deadlines.

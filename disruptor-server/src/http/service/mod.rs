@@ -56,7 +56,8 @@ pub(super) struct QueryOptions {
     /// How long to wait for the reply, in seconds. The default is 20.
     #[param(required = false, minimum = 0, maximum = 300)]
     timeout: Option<f64>,
-    /// Wait until the state includes the call with this sequence. Use it to read your own writes from a standby.
+    /// Wait until the state includes the call with this sequence. Use it to read your own writes from a
+    /// standby.
     #[param(required = false)]
     after: Option<i64>,
 }
@@ -77,8 +78,8 @@ struct Reply {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct CallHeaders {
-    /// Makes a call safe to retry: a call with the same key and input gets the first call's response, and has no
-    /// second effect. A call with the same key and a different input gets 422.
+    /// Makes a call safe to retry: a call with the same key and input gets the first call's response, and has
+    /// no second effect. A call with the same key and a different input gets 422.
     #[param(
         rename = "Idempotency-Key",
         required = false,
@@ -123,8 +124,8 @@ pub(super) async fn call(
 
 /// Query a service
 ///
-/// A query reads the service's state, and isn't written to the log. On the leader, a query sees every call that
-/// was answered before the query was sent. A standby answers from its own replica, which may lag.
+/// A query reads the service's state, and isn't written to the log. On the leader, a query sees every call
+/// that was answered before the query was sent. A standby answers from its own replica, which may lag.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/query",
@@ -320,8 +321,8 @@ fn owned(detail: String) -> Failure {
     Failure::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
 }
 
-/// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may have
-/// been applied never gets that status.
+/// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
+/// have been applied never gets that status.
 fn failure(service: &ServiceHost, route: Route, error: RequestError) -> Failure {
     let internal = |detail: String| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, detail);
     let error = match error {

@@ -38,8 +38,8 @@ pub(in crate::http) async fn service_status(
 
 /// Skip the input at which a service has failed
 ///
-/// The input stays in the log, but this recovery and all later replays skip it, on every replica. The sequence
-/// must be the sequence in the service's failure.
+/// The input stays in the log, but this recovery and all later replays skip it, on every replica. The
+/// sequence must be the sequence in the service's failure.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/skip",

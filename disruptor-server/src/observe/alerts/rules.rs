@@ -120,8 +120,8 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
             Warning,
             AlertKind::Snapshot,
             format!("The service has a problem with a snapshot: {problem}"),
-            "Fix the cause, and take a snapshot with `disruptor service snapshot`. Until then, a recovery takes \
-             longer, and retention keeps more of the log.",
+            "Fix the cause, and take a snapshot with `disruptor service snapshot`. Until then, a recovery \
+             takes longer, and retention keeps more of the log.",
         ),
         _ => return None,
     };
