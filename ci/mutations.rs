@@ -1,5 +1,5 @@
-//! Breaks the runtime on purpose, one place at a time, and runs the models that must notice. `ci/mutations`
-//! builds and runs this.
+//! Mutation tests. Applies one deliberate bug at a time to the runtime, and runs the models that must detect
+//! it. `ci/mutations` builds and runs this.
 //!
 //! `mutations.txt` has one entry for each mutation, with lines `key: value` and an empty line between
 //! entries.
@@ -64,10 +64,10 @@ fn table(text: &str) -> Result<Vec<Mutation>, String> {
     Ok(all)
 }
 
-/// Returns the source with these numbered mutations, each behind a check whether it is active. Fails if the
-/// text of one isn't found exactly once, because the code has changed.
+/// Returns the source with these numbered mutations, each guarded by a check of whether it is active. Fails
+/// unless each mutation's text occurs exactly once, which catches changes to the code.
 fn mutate(mut source: String, mutations: &[(usize, &Mutation)]) -> Result<String, String> {
-    // Mutations of the same text share one place.
+    // Mutations of the same text are combined into a single replacement.
     let mut texts: BTreeMap<&str, Vec<(usize, &Mutation)>> = BTreeMap::new();
     for &(number, mutation) in mutations {
         texts.entry(&mutation.from).or_default().push((number, mutation));
@@ -194,7 +194,7 @@ fn run(program: &Path, models: &[&str], mutant: Option<usize>) -> std::io::Resul
     };
     let begun = Instant::now();
     let mut running = command.spawn()?;
-    // Threads read the output, so that the program never waits for a reader.
+    // Read the output on separate threads, so that the program never blocks on a full pipe.
     let reader = |stream: Option<Box<dyn std::io::Read + Send>>| {
         std::thread::spawn(move || {
             let mut text = Vec::new();
@@ -281,8 +281,8 @@ fn all() -> Result<bool, String> {
         return Err("no mutation has such a name".into());
     }
     copy(&root, &tree).map_err(said)?;
-    // The copy gets another version. Otherwise cargo would confuse its crates with those that `ci/loom`
-    // builds in the same directory. Both share their dependencies.
+    // Give the copy a different version number. Otherwise cargo would confuse its crates with those that
+    // `ci/loom` builds in the same directory. The two builds still share their dependencies.
     let manifest = tree.join("Cargo.toml");
     let versioned = fs::read_to_string(&manifest).map_err(said)?;
     let [own, other] =
@@ -312,7 +312,7 @@ fn all() -> Result<bool, String> {
     let next = AtomicUsize::new(0);
     let tally = Mutex::new((0, 0, 0));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    // Runs one mutation on each core, because most have a single model, which loom runs on one core.
+    // Runs one mutation per core. Most mutations have only one model, and loom runs a model on a single core.
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..cores)
             .map(|_| {

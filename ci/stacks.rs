@@ -1,6 +1,6 @@
-//! Reuses the stacks of finished threads in the process of a model checker, which creates and drops a stack
-//! for each thread of each run. Otherwise it spends two thirds of its time in the kernel. `ci/loom` loads
-//! this library before the C library (`LD_PRELOAD`).
+//! Caches thread stacks for a model checker, which allocates and frees a stack for every thread of every run.
+//! Without the cache, the checker spends two thirds of its time in the kernel. `ci/loom` loads this library
+//! before the C library (`LD_PRELOAD`).
 #![crate_type = "cdylib"]
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};
@@ -15,7 +15,7 @@ unsafe extern "C" {
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
 }
 
-/// `RTLD_NEXT`: finds the next function of a name, after the one in this library.
+/// `RTLD_NEXT`, which makes `dlsym` find the next definition of a function after this library's.
 const NEXT: *mut c_void = -1_isize as *mut c_void;
 /// The protection and flags with which Linux maps stacks: read and write; private, anonymous, `MAP_STACK`.
 const STACK: (c_int, c_int) = (3, 0x2_0022);
@@ -29,7 +29,7 @@ struct Behind {
 
 static BEHIND: LazyLock<Behind> = LazyLock::new(|| {
     let next = |name: &CStr| {
-        // SAFETY: the name ends with a zero.
+        // SAFETY: the name is NUL-terminated.
         let found = unsafe { dlsym(NEXT, name.as_ptr()) };
         assert!(!found.is_null(), "the C library has no {name:?}");
         found
@@ -47,7 +47,8 @@ static BEHIND: LazyLock<Behind> = LazyLock::new(|| {
 /// The address and the length of a mapping.
 type Stack = (usize, usize);
 
-/// The stacks of this process: without a guard page yet, with one, and free for reuse.
+/// The stacks of this process, in three lists: without a guard page yet, with a guard page, and free for
+/// reuse.
 struct Stacks {
     open: Vec<Stack>,
     used: Vec<Stack>,
@@ -84,7 +85,7 @@ pub unsafe extern "C" fn mmap(
     {
         return again as *mut c_void;
     }
-    // SAFETY: the caller promises what `mmap` needs.
+    // SAFETY: the caller upholds the requirements of `mmap`.
     let mapped = unsafe { (BEHIND.map)(at, length, protection, flags, file, offset) };
     if is_stack && mapped as isize != -1 {
         stacks(|all| all.open.push((mapped as usize, length)));
@@ -101,7 +102,7 @@ pub unsafe extern "C" fn mprotect(at: *mut c_void, length: usize, protection: c_
         // A reused stack already has its guard page.
         return 0;
     }
-    // SAFETY: the caller promises what `mprotect` needs.
+    // SAFETY: the caller upholds the requirements of `mprotect`.
     let result = unsafe { (BEHIND.protect)(at, length, protection) };
     if protection == 0 && result == 0 {
         stacks(|all| moved(&mut all.open, &mut all.used, is_it));
@@ -119,6 +120,6 @@ pub unsafe extern "C" fn munmap(at: *mut c_void, length: usize) -> c_int {
     }
     // A mapping of another length or without a guard page isn't a reusable stack.
     stacks(|all| [&mut all.open, &mut all.used].map(|known| known.retain(|known| known.0 != stack.0)));
-    // SAFETY: the caller promises what `munmap` needs.
+    // SAFETY: the caller upholds the requirements of `munmap`.
     unsafe { (BEHIND.unmap)(at, length) }
 }

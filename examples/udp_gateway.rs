@@ -38,7 +38,8 @@ fn main() -> Result<(), BoxError> {
         < parse -> handle >
     };
     let (received, _) = pipeline.run(|producer| -> Result<(), BoxError> {
-        // Wait for a datagram before claiming a slot, because the ring may free up in the meantime.
+        // Wait for a datagram before claiming a slot, because a full ring may have room again by the time the
+        // datagram arrives.
         while socket.peek(&mut [0])? > 0 {
             match producer.try_publish(|order| order.length = socket.recv(&mut order.datagram).unwrap_or(0)) {
                 Err(TryPublishError::Full) => {

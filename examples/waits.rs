@@ -1,4 +1,4 @@
-//! Measures the cost of each wait: `waits [EVENTS]`.
+//! Measures the cost of each wait strategy: `waits [EVENTS]`.
 //!
 //! For each wait strategy, a stage first gets a sparse stream, with an event about every 250 µs, and records
 //! each event's latency. Next it gets a few events after longer pauses, and finally events at full speed.
@@ -20,7 +20,7 @@ use disruptor_pipeline::{Closed, disruptor};
 /// The default number of events in the sparse stream.
 const EVENTS: usize = 4_000;
 const PAUSE: Duration = Duration::from_micros(200);
-/// The idle period before a rare event, and the number of sparse events per rare event.
+/// The length of a long pause, and the number of sparse events for each event that follows a long pause.
 const LONG_PAUSE: Duration = Duration::from_millis(30);
 const SELDOM: usize = 50;
 const IDLE: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures a wait, and prints its row.
+/// Measures a wait strategy, and prints its row.
 fn row<W: Wait + Clone>(name: &str, wait: W, events: usize) -> Result<(), String> {
     let (mut latencies, sparse) = sparse(wait.clone(), events, PAUSE)?;
     let (mut after_idle, _) = self::sparse(wait.clone(), events.div_ceil(SELDOM), LONG_PAUSE)?;
@@ -193,7 +193,7 @@ fn idle<W: Wait + Clone>(wait: &W) -> Result<Share, String> {
     Ok(share)
 }
 
-/// Returns how many events a second the stage can take.
+/// Returns how many events a second the stage can handle.
 fn dense<W: Wait + Clone>(wait: W, events: i64) -> Result<f64, String> {
     let (mut sum, mut ended) = (0, None);
     let pipeline = disruptor! {

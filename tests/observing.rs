@@ -107,7 +107,7 @@ fn counters_include_waits_and_parks() {
         pipeline
             .run(|producer| {
                 let monitor = producer.monitor();
-                // The stage parks once, until an event comes.
+                // The stage parks once, and stays parked until an event arrives.
                 until("it parks", || counters(&monitor, "blocks").parks == 1);
                 for event in 1..=3 {
                     producer.publish(|_| {}).expect("open");
@@ -182,7 +182,7 @@ fn counters_omit_gaps() {
     });
 }
 
-/// Starts a pipeline of two stages and publishes five events, while a gate holds the last stage.
+/// Starts a pipeline of two stages and publishes five events, while a gate blocks the last stage.
 macro_rules! start_held_pipeline {
     ($gate:ident, $producer:ident, $running:ident, $handle:expr) => {
         let $gate = Gate::default();

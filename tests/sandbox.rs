@@ -1,6 +1,6 @@
 //! A process that enters a sandbox while its pipelines run, after which the kernel refuses `membarrier`.
 //!
-//! This test has a file of its own, because the sandbox holds for the whole process.
+//! This test has a file of its own, because the sandbox applies to the whole process.
 #![cfg(all(target_os = "linux", not(miri)))]
 
 mod common;
@@ -81,7 +81,7 @@ fn check_registration_at_start() {
     running.join().map(drop).expect("nothing fails");
 }
 
-/// With the defect, a stage that was woken once never parks again and polls without end.
+/// Regression test: after its first wake-up, a stage never parked again, and polled forever.
 #[test]
 fn lite_blocking_still_parks_when_membarrier_is_refused() {
     within("sandbox", || {

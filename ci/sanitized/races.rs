@@ -1,5 +1,5 @@
 //! Pipelines whose threads share only the ring, for tools that find data races. One stage writes each field
-//! and others read it, so a wrong order is a race even if no test notices it in the values.
+//! and others read it, so any missing ordering is reported as a race, even if the values happen to be right.
 //!
 //! There is one producer, and no wait relies on a fence, because ThreadSanitizer doesn't support fences.
 #![forbid(unsafe_code)]
@@ -98,7 +98,7 @@ fn every_way_to_publish_and_to_read() {
     assert_eq!((seen, sliced), (expected, expected));
 }
 
-/// Built pipelines use the same progress words through boxes.
+/// Pipelines that are built at run time use the same progress words, but boxed handlers.
 #[test]
 fn stages_that_are_known_at_run_time() {
     let mut builder = Builder::single(4, || (0_i64, 0_i64));

@@ -12,25 +12,25 @@ pub struct AgentStatus {
     pub name: String,
     /// Whether it is running.
     pub state: AgentState,
-    /// The number of messages that it hasn't handled yet.
+    /// The number of messages that the agent hasn't handled yet.
     pub lag: u64,
-    /// The number of messages that it has handled since its start.
+    /// The number of messages that the agent has handled since it started.
     pub handled: u64,
-    /// How many messages it handled in the last second.
+    /// How many messages the agent handled in the last second.
     pub per_second: u64,
-    /// The number of times that it has failed.
+    /// The number of times that the agent has failed.
     pub errors: u64,
-    /// The number of times that it has restarted.
+    /// The number of times that the agent has restarted.
     pub restarts: u64,
-    /// The number of messages that it has dead-lettered.
+    /// The number of messages that the agent has dead-lettered.
     pub dead: u64,
-    /// How long it has been handling its current message, in seconds.
+    /// How long the agent has been handling its current message, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
     /// The median latency from publishing a message until this agent handles it, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
-    /// The reason for its last failure.
+    /// The reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }

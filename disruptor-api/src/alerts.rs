@@ -36,7 +36,7 @@ pub struct Alert {
     /// What to do about it.
     #[cfg_attr(
         feature = "utoipa",
-        schema(example = "Check that its target works. The stage retries, and no event is lost.")
+        schema(example = "Check that the stage's target works. The stage retries, and no event is lost.")
     )]
     pub help: String,
     /// When the server first observed the problem.

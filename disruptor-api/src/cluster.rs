@@ -30,19 +30,19 @@ pub struct MemberDetails {
     pub name: String,
     /// Its gossip address.
     pub address: String,
-    /// The URL at which clients reach it.
+    /// The URL at which clients reach the server.
     pub url: Option<String>,
     /// Whether it is alive.
     pub state: MemberState,
-    /// For how many seconds it has been in that state.
+    /// How long the server has been in that state, in seconds.
     pub since: u64,
     /// The server's version.
     pub version: String,
-    /// The names of the pipelines that it leads.
+    /// The names of the pipelines that the server leads.
     pub leads: Vec<String>,
     /// The number of pipelines that have a replica on this server.
     pub copies: usize,
-    /// The total lag of its replicas, in events.
+    /// The total lag of the server's replicas, in events.
     pub lag: u64,
 }
 
@@ -95,7 +95,7 @@ pub struct ReplicatedPipeline {
     /// Why the pipeline isn't accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// A problem despite which the pipeline still accepts events.
+    /// A problem that doesn't stop the pipeline from accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -137,7 +137,7 @@ pub enum ReplicaRole {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Seed {
-    /// Its gossip address: host and port.
+    /// The server's gossip address: host and port.
     #[cfg_attr(feature = "utoipa", schema(example = "10.0.0.2:7946"))]
     pub seed: String,
 }

@@ -68,7 +68,7 @@ pub struct Event<T = Value> {
     /// The entity that the event is about, such as an account.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The `Idempotency-Key` with which it was published.
+    /// The `Idempotency-Key` with which the event was published.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// Its kind.
@@ -93,7 +93,7 @@ pub struct Event<T = Value> {
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = Dead))]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// Its number among the dead letters.
+    /// The dead letter's number.
     pub number: u64,
     /// The stage that failed.
     pub stage: String,

@@ -197,12 +197,12 @@ pub struct InputStatus {
     /// Whether it is reading events.
     #[cfg_attr(feature = "utoipa", schema(value_type = InputState))]
     pub state: String,
-    /// The number of events that it has published since the pipeline started.
+    /// The number of events that the input has published since the pipeline started.
     pub events: u64,
-    /// The address on which it listens.
+    /// The address on which the input listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The number of lines, rows and files that it has skipped or lost since the pipeline started.
+    /// The number of lines, rows and files that the input has skipped or lost since the pipeline started.
     #[serde(default)]
     pub skipped: u64,
     /// The files that the input can't read now, with the cause for each file. The input keeps reading its

@@ -130,7 +130,7 @@ pub struct PipelineStatus {
     /// What runs the pipeline. Absent for a served pipeline.
     #[serde(default, skip_serializing_if = "SourceKind::is_served")]
     pub source: SourceKind,
-    /// Whether it accepts events, and whether its stages handle them.
+    /// Whether the pipeline accepts events, and whether its stages handle them.
     pub state: PipelineState,
     /// The number of committed events, including those that retention has removed.
     pub events: u64,
@@ -183,33 +183,33 @@ pub struct StageStatus {
     pub after: Vec<String>,
     /// The stage has handled every event below this sequence.
     pub position: u64,
-    /// The number of committed events that it hasn't handled yet.
+    /// The number of committed events that the stage hasn't handled yet.
     pub lag: u64,
     /// The number of events that are ready for this stage, because all upstream stages have handled them.
     #[serde(default)]
     pub waiting: u64,
-    /// The number of events that it has handled since the pipeline started.
+    /// The number of events that the stage has handled since the pipeline started.
     pub handled: u64,
-    /// The number of events that it withheld from downstream stages since the pipeline started.
+    /// The number of events that the stage withheld from downstream stages since the pipeline started.
     pub withheld: u64,
-    /// The number of events that it has dead-lettered since the pipeline started.
+    /// The number of events that the stage has dead-lettered since the pipeline started.
     pub failed: u64,
-    /// What became of each event before `position`.
+    /// The outcomes of all events before `position`.
     #[serde(default)]
     pub counts: StageCounts,
-    /// The reason for its last failure.
+    /// The reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
     /// The latency of the stage's most recent events in seconds, from publishing until the stage had handled
     /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
-    /// How long it has been handling its current event, in seconds. A long time means that it is stuck.
+    /// How long the stage has been handling its current event, in seconds. A high value means it is stuck.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
 }
 
-/// What became of the events before a stage's position. The counts survive restarts, and add up to the
+/// The outcomes of the events before a stage's position. The counts survive restarts, and add up to the
 /// position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]

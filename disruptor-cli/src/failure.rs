@@ -81,7 +81,7 @@ impl Failure {
         }
         if self.stored > 0 {
             let events = format!("{} event{}", self.stored, if self.stored == 1 { "" } else { "s" });
-            anstream::eprintln!("note: {events} before this went through: don't send them again");
+            anstream::eprintln!("note: {events} had been published before this error: don't resend them");
         }
         if let Some(text) = &self.help {
             anstream::eprintln!("{help}help:{help:#} {text}");
@@ -141,11 +141,11 @@ fn hint(error: &Error) -> Option<String> {
     };
     let hint = match refusal.code {
         Unauthorized | Forbidden => {
-            "`disruptor login` stores a token that allows this; or pass it with DISRUPTOR_TOKEN"
+            "store a token that has the required role with `disruptor login`, or set DISRUPTOR_TOKEN"
         }
         PipelineNotFound => "create it with `disruptor pipeline create NAME`",
         PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
-        RouteNotFound => "check the URL; if it is right, the server is older than this command",
+        RouteNotFound => "check the URL; if it is right, the server is older than this CLI",
         NotService => "`disruptor service list` lists the services",
         OutcomeUnknown => "repeat the call with the same `--id`; without an id, query the state first",
         NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",

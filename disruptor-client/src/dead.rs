@@ -41,7 +41,7 @@ impl Pipeline {
     }
 }
 
-/// The dead letters of a pipeline that nobody has resent or dismissed, in the order of their numbers.
+/// A pipeline's open dead letters, ordered by number. A dead letter is open until it is resent or dismissed.
 #[derive(Debug)]
 pub struct DeadLetters {
     pipeline: Pipeline,

@@ -30,8 +30,8 @@ impl Definition {
         Self::default().set("name", name.into())
     }
 
-    /// Sets the order of the stages, such as `< journal -> check -> archive >`. With a single stage it can be
-    /// left out.
+    /// Sets the order of the stages, such as `< journal -> check -> archive >`. You can omit the order if
+    /// there is only one stage.
     pub fn flow(self, flow: impl Into<String>) -> Self {
         self.set("flow", flow.into())
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_api::{Code, Refusal};
 
-/// Why a call failed. It prints with its hint on a second line.
+/// Why a call failed. When displayed, the error has its hint on a second line.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -75,8 +75,8 @@ impl Error {
     /// Returns why the server is unreachable, if it is.
     #[must_use]
     pub fn connection_fault(&self) -> Option<ConnectionFault> {
-        // The released variant only carries the message from ureq or rustls, so the cause is derived from
-        // that message.
+        // This variant is part of the released API, and carries only the message from ureq or rustls. The
+        // cause is therefore derived from that message.
         let Self::Unreachable { reason, .. } = self else { return None };
         Some(match reason {
             _ if reason.contains("certificate") => ConnectionFault::Certificate,

@@ -237,7 +237,7 @@ impl Http {
             build!(Refusal {
                 status: status.as_u16(),
                 detail: format!(
-                    "{} responded with `{status}`, which doesn't come from `disruptor serve`",
+                    "{} responded with `{status}`, but that response isn't from a disruptor server",
                     self.settings.url
                 ),
                 help: Some("check the URL, and any proxy in between".to_owned()),

@@ -38,7 +38,8 @@ pub struct Message<'a> {
     correlation: Option<String>,
     causation: Option<String>,
     id: Option<String>,
-    /// This request's part number under the id, and the header value that tells whether more parts follow.
+    /// This request's part number among the requests with the same id, and the header value that tells
+    /// whether more parts follow.
     part: Option<(u32, &'static str)>,
     until: Option<(String, Duration)>,
 }
@@ -97,7 +98,7 @@ impl Pipeline {
 }
 
 impl Message<'_> {
-    /// Sets what the events are about, such as an account.
+    /// Sets the key of the events, such as an account id.
     pub fn key(self, key: impl Into<String>) -> Self {
         Self { key: Some(key.into()), ..self }
     }

@@ -116,7 +116,8 @@ pub struct Lines {
     read: Read,
     response: Option<BufReader<BodyReader<'static>>>,
     line: Vec<u8>,
-    /// The last event read, as `SEQUENCE@TIME`. It lets the server detect that the pipeline was replaced.
+    /// The last event read, as `SEQUENCE@TIME`. This value lets the server detect that the pipeline was
+    /// replaced.
     last_id: Vec<u8>,
     /// Distinguishes this pipeline from earlier pipelines with the same name. Older servers send no instance,
     /// and reject an id that includes one.

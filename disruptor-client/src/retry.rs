@@ -50,7 +50,7 @@ impl Http {
 pub(crate) struct Retries {
     /// The time of the first error since the server was last reached.
     begun: Option<Instant>,
-    /// Created at the first delay, because readers create a `Retries` for each event.
+    /// Created lazily at the first retry, because readers create a `Retries` for each event.
     backoff: Option<ExponentialBackoff>,
 }
 

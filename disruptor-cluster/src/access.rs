@@ -61,7 +61,9 @@ impl Access {
             let wrong = |remedy| Error::Setting { setting: "nats", value: hide_login(address), remedy };
             let (scheme, login, host) = split(address.trim());
             if login.is_some_and(|login| *first_login.get_or_insert(login) != login) {
-                return Err(wrong("give all addresses the same login, or only the first one"));
+                return Err(wrong(
+                    "put the same login in every address, or put it only in the first address",
+                ));
             }
             let server = format!("{scheme}{host}").parse();
             servers.push(server.map_err(|error| {
@@ -85,26 +87,27 @@ impl Access {
                 None => options.token(decode(login)),
             }),
             (None, Some(path), None, None) => {
-                let file = File("read `nats_token_file`", path, "name a file that has the token");
+                let file = File("read `nats_token_file`", path, "specify a file that contains the token");
                 Ok(options.token(file.read()?))
             }
             (None, None, Some(path), None) => {
-                let file = File("read `nats_credentials_file`", path, "name a `.creds` file of `nsc`");
+                let file =
+                    File("read `nats_credentials_file`", path, "specify a `.creds` file created by `nsc`");
                 // The client's parser needs a trailing newline.
                 options.credentials(&(file.read()? + "\n")).map_err(|error| file.error(error))
             }
             (None, None, None, Some(path)) => {
                 let file =
-                    File("read `nats_nkey_file`", path, "name a file with a line that starts with `SU`");
+                    File("read `nats_nkey_file`", path, "specify a file with a line that starts with `SU`");
                 let text = file.read()?;
                 let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
-                Ok(options.nkey(seed.ok_or_else(|| file.error("it has no seed of a user"))?.to_owned()))
+                Ok(options.nkey(seed.ok_or_else(|| file.error("the file contains no user seed"))?.to_owned()))
             }
             _ => Err(Error::Refused {
                 action: "log in to NATS",
-                reason: "the settings have several logins".to_owned(),
-                remedy: "keep one of the login in the address, `nats_token_file`, `nats_credentials_file` \
-                         and `nats_nkey_file`",
+                reason: "more than one login is configured".to_owned(),
+                remedy: "keep only one of these: the login in the address, `nats_token_file`, \
+                         `nats_credentials_file` or `nats_nkey_file`",
             }),
         }
     }
@@ -112,7 +115,7 @@ impl Access {
     /// The client could read these files itself, but it fails on a BOM, and doesn't report which file is
     /// wrong.
     fn tls(&self) -> Result<ClientConfig, Error> {
-        const PEM: &str = "name a file in PEM format";
+        const PEM: &str = "specify a file in PEM format";
         let mut roots = RootCertStore::empty();
         if let Some(path) = &self.ca_file {
             let file = File("read `nats_ca_file`", path, PEM);
@@ -130,10 +133,11 @@ impl Access {
             (None, None) => Ok(config.with_no_client_auth()),
             (Some(certificate), Some(key)) => {
                 let chain = File("read `nats_certificate_file`", certificate, PEM).certificates()?;
-                let file = File("read `nats_key_file`", key, "name the certificate's key, in PEM format");
+                let file =
+                    File("read `nats_key_file`", key, "specify the certificate's private key, in PEM format");
                 // Discard the parser's error, because it can quote the key file.
                 let key = PrivateKeyDer::from_pem_slice(file.read()?.as_bytes());
-                let key = key.map_err(|_| file.error("it has no private key"))?;
+                let key = key.map_err(|_| file.error("the file contains no private key"))?;
                 config.with_client_auth_cert(chain, key).map_err(|error| file.error(error))
             }
             _ => Err(Error::Refused {
@@ -162,7 +166,7 @@ impl File<'_> {
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.read()?.as_bytes()).collect();
-        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error("it has no certificate"))
+        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error("the file contains no certificate"))
     }
 }
 
@@ -190,10 +194,10 @@ mod tests {
         for (access, addresses, expected) in [
             (none(), "nats://a:secret@x nats://b:secret@y", "the same login"),
             (none(), "nats://a:secret@x:port", "nats://***@x:port"),
-            (Access { token_file: file.clone(), ..none() }, "nats://secret@x", "several logins"),
+            (Access { token_file: file.clone(), ..none() }, "nats://secret@x", "more than one login"),
             (Access { token_file: Some(scratch.path().join("no")), ..none() }, "x", "`nats_token_file`"),
             (Access { credentials_file: file.clone(), ..none() }, "x", "`nats_credentials_file`"),
-            (Access { nkey_file: file.clone(), ..none() }, "x", "no seed"),
+            (Access { nkey_file: file.clone(), ..none() }, "x", "no user seed"),
             (Access { ca_file: file.clone(), ..none() }, "x", "no certificate"),
             (Access { key_file: file, ..none() }, "x", "set both"),
         ] {

@@ -27,7 +27,7 @@ impl Cluster {
             }
             Ok(Response::Err { error }) => Ok(Err(error)),
             Err(error) if error.kind() == RequestErrorKind::NoResponders => {
-                let reason = "the NATS server has no JetStream, or is still starting it".to_owned();
+                let reason = "JetStream is disabled on the NATS server, or is still starting".to_owned();
                 Err(Error::Refused { action, reason, remedy: ENABLE })
             }
             Err(error) => Err(self.unanswered(action, error)),
@@ -59,7 +59,8 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         // A NATS cluster returns the same error code whether servers are full or missing.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
         ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED | ErrorCode::NO_LIMITS => {
-            let remedy = "start all NATS servers, or set `server.cluster.replicas` to what NATS allows";
+            let remedy =
+                "start all NATS servers, or set `server.cluster.replicas` to a number that NATS allows";
             Error::Refused { action, reason, remedy }
         }
         ErrorCode::JETSTREAM_NOT_ENABLED | ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT => {

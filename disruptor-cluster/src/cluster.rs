@@ -240,7 +240,7 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
             lock(&link).nearest = Some(name.clone());
             if name != present
                 && client.connection_state() == State::Connected
-                // A server that has just started isn't ready at once.
+                // A server that has just started isn't ready immediately.
                 && jetstream::new(first).query_account().await.is_ok()
                 && client.force_reconnect().await.is_ok()
             {
@@ -260,7 +260,7 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
         if client.connection_state() != State::Connected {
             let attempts = servers.iter().map(|address| async {
                 let error = login.clone().connect(address.clone()).await.err()?;
-                Some((format!("{}: {error}", address.as_url_str()), remedy(&error)))
+                Some((format!("{}: {error}", address.as_url_str()), hint(&error)))
             });
             faults.extend(futures_util::future::join_all(attempts).await.into_iter().flatten());
         }
@@ -270,10 +270,10 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
 }
 
 /// Returns a hint if this error is permanent.
-fn remedy(error: &ConnectError) -> Option<&'static str> {
+fn hint(error: &ConnectError) -> Option<&'static str> {
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
-            "give a login that NATS knows: in the address (`nats://user:password@host`), or with \
+            "provide a valid NATS login: in the address (`nats://user:password@host`), or with \
              `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
         ),
         // A failed handshake is reported as an I/O error.

@@ -28,9 +28,9 @@ pub enum Error {
     },
     /// JetStream or the account has no room for another stream.
     #[error(
-        "cannot {action}: NATS has no room ({reason}). It reserves `keep` for each pipeline, even an empty \
-         one: lower `server.cluster.keep`, delete a pipeline, or raise `max_file_store` of nats-server or \
-         the limits of the account"
+        "cannot {action}: NATS is out of storage ({reason}). It reserves `keep` bytes for each pipeline, \
+         even an empty one: lower `server.cluster.keep`, delete a pipeline, or raise `max_file_store` of \
+         nats-server or the limits of the account"
     )]
     NoRoom {
         /// What the node tried to do.
@@ -39,7 +39,7 @@ pub enum Error {
         reason: String,
     },
     /// The log is missing, and won't be recreated because the pipeline was deleted or replaced.
-    #[error("the pipeline `{pipeline}` was deleted, or another one has its name now")]
+    #[error("the pipeline `{pipeline}` was deleted, or replaced by another pipeline with the same name")]
     Deleted {
         /// The name of the pipeline.
         pipeline: String,
@@ -51,7 +51,11 @@ pub enum Error {
         reason: &'static str,
     },
     /// The replica's checkpoint file can't be read or written.
-    #[error("cannot use {}: {reason}; free the disk, or move the pipeline's directory away to replicate it again", path.display())]
+    #[error(
+        "cannot use {}: {reason}; free up disk space, or move the pipeline's directory away so that the \
+         server fetches a new replica",
+        path.display()
+    )]
     Place {
         /// The file.
         path: PathBuf,
@@ -60,15 +64,15 @@ pub enum Error {
     },
     /// The log in NATS doesn't continue this replica's history.
     #[error(
-        "the log in NATS was lost, rolled back or forked; the servers rebuild it from their replicas, see \
-         docs/operating/replication.md, \"When all NATS data is lost\""
+        "the log in NATS was lost, rolled back or forked; the servers will rebuild it from their replicas. \
+         See docs/operating/replication.md, \"When all NATS data is lost\""
     )]
     Log,
     /// Too few replicas are responding, so events can't be acknowledged or the replica with the longest
     /// history can't be determined.
     #[error(
-        "too few replicas answer; check that the servers {} run and reach NATS. If they are lost for good, \
-         run `disruptor cluster resolve {pipeline}` on the server with the most events",
+        "too few replicas answer; check that the servers {} are running and can reach NATS. If they are \
+         permanently lost, run `disruptor cluster resolve {pipeline}` on the server with the most events",
         missing.join(", ")
     )]
     NoQuorum {
@@ -98,7 +102,10 @@ pub enum Error {
         reason: String,
     },
     /// The log no longer has events that this replica needs, and no leader has sent them.
-    #[error("this replica lacks events from {next} on, and no leader sends them; start a node that has them")]
+    #[error(
+        "this replica lacks events from {next} on, and there is no leader to send them; start a server that \
+         has these events"
+    )]
     Gap {
         /// The first event that is missing.
         next: disruptor_engine::Sequence,
@@ -106,7 +113,7 @@ pub enum Error {
     /// A consumer's saved state is too large for the log.
     #[error(
         "the state of consumer `{consumer}` isn't replicated: it has {bytes} bytes; set `keep` to at least \
-         four times that"
+         four times that size"
     )]
     State {
         /// The consumer's name.

@@ -7,7 +7,7 @@
 //! | `deleted/NAME/ID` | an empty delete marker: the tombstone of that pipeline, which stays for good |
 //!
 //! Earlier releases treat every key with a value as a pipeline, and skip delete markers. Reads go to the
-//! bucket's leader, because a stale value from another server would look like a rollback.
+//! bucket's leader, because a stale value from a follower would look like a rollback.
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::message::PublishMessage;
@@ -107,8 +107,8 @@ impl Cluster {
         })
     }
 
-    /// Whether the pipeline list shows that the pipeline with this id was deleted or replaced. If the list
-    /// itself was lost, it is no evidence of either.
+    /// Whether the pipeline list shows that the pipeline with this id was deleted or replaced. Returns false
+    /// if the list itself was lost, because that proves nothing about the pipeline.
     pub(crate) async fn is_gone(&self, name: &str, id: u64) -> Result<bool, Error> {
         if self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_none() {
             return Ok(false);

@@ -127,7 +127,7 @@ async fn ping(client: Client, subject: String, lease: Duration, exited: watch::S
 /// What the responses to pings have shown.
 #[derive(Debug, Default)]
 struct Evidence {
-    /// The number of this node's connection on which the other node last responded.
+    /// The NATS connection, by number, on which this node last got a response from the other node.
     seen_on: Option<u64>,
     absent_since: Option<Instant>,
 }
@@ -140,8 +140,8 @@ impl Evidence {
             return false;
         }
         let absence = now - *self.absent_since.get_or_insert(now);
-        // Earlier versions never respond to pings, and the node may return with such a version. After an
-        // outage of NATS, nodes reconnect at different times.
+        // Earlier versions never respond to pings, and the node may have restarted with such a version. After
+        // an outage of NATS, nodes reconnect at different times.
         self.seen_on == Some(connection) && (MIN_ABSENCE..lease).contains(&absence)
     }
 }
@@ -150,7 +150,8 @@ impl Evidence {
 mod tests {
     use super::*;
 
-    /// Returns the verdict after each response. A response is whether the node is absent, and the connection.
+    /// Returns the verdict after each response. Each response consists of whether the node is absent, and the
+    /// number of the connection.
     fn verdicts<const N: usize>(responses: [(bool, u64); N]) -> [bool; N] {
         let (mut evidence, mut now) = (Evidence::default(), Instant::now());
         responses.map(|(is_absent, connection)| {

@@ -51,7 +51,7 @@ impl Cluster {
                 return Err(deleted());
             }
             self.add_log(pipeline, id).await?;
-            // A concurrent deletion would have found no log to remove.
+            // If the pipeline was deleted concurrently, the deletion missed this new log.
             if self.has_tombstone(pipeline, id).await? {
                 self.delete_log(pipeline, id).await?;
                 return Err(deleted());
@@ -127,8 +127,8 @@ impl Cluster {
         let online = 1 + others.iter().filter(|other| is_online(other)).count();
         (online < wanted).then(|| {
             format!(
-                "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add \
-                 a new one and remove the lost one from JetStream's peers"
+                "{online} of {wanted} replicas in NATS are online; start the missing nats-server, or add a \
+                 new nats-server and remove the lost server from JetStream's peers"
             )
         })
     }

@@ -129,7 +129,7 @@ fn a_node_with_another_secret_gets_no_answer_and_is_counted() {
             let before = first.traffic().unreadable;
             let error = other.join(&first.address().to_string(), Duration::from_millis(300)).unwrap_err();
             assert!(matches!(error, Error::NoAnswer { .. }), "{error}");
-            assert!(error.to_string().contains("use the same secret on both"), "{error}");
+            assert!(error.to_string().contains("both nodes have the same secret"), "{error}");
             assert!(first.traffic().unreadable > before);
         }
         assert_eq!(first.members().len(), 1);

@@ -44,8 +44,8 @@ pub fn point(step: &str) {
     }
 }
 
-/// Reports a guarantee that the program has given, for the check to verify later. The report survives if the
-/// program is killed.
+/// Reports a guarantee that the program has made, such as "this write is durable", so that the check can
+/// verify it later. The report survives if the program is killed.
 pub fn tell(promise: impl Display) {
     if let Some(session) = session() {
         write_line(&mut lock(&session.told), &promise.to_string());

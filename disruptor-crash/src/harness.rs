@@ -15,10 +15,10 @@ use crate::child::{DIRECTORY, KILL, REPORT, STEPS, TOLD};
 use crate::disk::{Forget, KEPT, LOG, forget};
 use crate::random::Random;
 
-/// The steps of a program, with how often it reaches each.
+/// The steps of a program, with the number of times that it reaches each step.
 pub type Steps = BTreeMap<String, u64>;
 
-/// Counts how often each step was reached.
+/// Counts how many times each step was reached.
 pub(crate) fn count(reached: impl IntoIterator<Item = String>) -> Steps {
     let mut steps = Steps::new();
     for step in reached {
@@ -56,7 +56,7 @@ pub struct Run {
 /// The result of a crash test.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// How often the program was killed and checked.
+    /// How many times the program was killed and checked.
     pub kills: u64,
     /// The number of planned kills that didn't happen, because thread timing kept the program from reaching
     /// the step.
@@ -121,7 +121,7 @@ impl Harness {
         Self { ignored: Some(path.into()), ..self }
     }
 
-    /// Sets how long the program may make no progress before it counts as hung. The default is one minute.
+    /// Sets how long the program may stall before it counts as hung. The default is one minute.
     #[must_use]
     pub fn patience(self, patience: Duration) -> Self {
         Self { patience, ..self }

@@ -86,7 +86,7 @@ fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
         }
         // JSON begins with an ASCII character, which has a zero byte in UTF-16.
         [0xFF, 0xFE, b'{' | b'[', 1..=255, ..] | [0xFE, 0xFF, b'{' | b'[', 1..=255, ..] => {
-            let error = Error::invalid("the text begins as UTF-16, but its zero bytes are missing");
+            let error = Error::invalid("the text starts like UTF-16, but its zero bytes are missing");
             Err(error.help("`curl --data` removes them: use `curl --data-binary @FILE`"))
         }
         [1..=255, 0, ..] => Ok((UTF_16LE, 0)),
@@ -99,6 +99,8 @@ fn from_utf16(decoder: &mut encoding_rs::Decoder, chunk: &[u8], is_last: bool) -
     let capacity = decoder.max_utf8_buffer_length_without_replacement(chunk.len());
     let mut text = String::with_capacity(capacity.expect("a chunk fits into memory"));
     let (result, _) = decoder.decode_to_string_without_replacement(chunk, &mut text, is_last);
-    let error = || Error::invalid("the text begins as UTF-16, but isn't").help("save it as UTF-8").fatal();
+    let error = || {
+        Error::invalid("the text starts like UTF-16, but isn't valid UTF-16").help("save it as UTF-8").fatal()
+    };
     (text.into(), (result != DecoderResult::InputEmpty).then(error))
 }

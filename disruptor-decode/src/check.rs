@@ -242,8 +242,8 @@ mod tests {
     }
 
     proptest! {
-        /// Mutating valid JSON produces inputs just inside and just outside every rule. Random text doesn't
-        /// do that.
+        /// Mutating valid JSON produces inputs near the boundary of every syntax rule. Random text doesn't do
+        /// that.
         #[test]
         fn agrees_with_serde_json_on_valid_json_and_on_every_mutation(text in json(), at in any::<Index>()) {
             prop_assert!(is_value(text.as_bytes()), "{text:?}");

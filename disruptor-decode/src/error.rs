@@ -88,7 +88,7 @@ impl Error {
         Self::new(ErrorKind::TooLarge, text)
     }
 
-    /// Explains why the input that begins at `at` isn't one JSON value.
+    /// Returns an error that explains why the input that begins at `at` isn't one JSON value.
     #[cold]
     pub(crate) fn not_a_value(text: &[u8], at: Location) -> Self {
         match utf8(text, at).map(serde_json::from_str::<IgnoredAny>) {

@@ -29,12 +29,12 @@ impl Events {
         Self::new(text, ranges, false)
     }
 
-    /// `is_json` promises that each range is JSON on one line.
+    /// If `is_json` is true, the caller guarantees that each range is valid JSON on one line.
     pub(crate) fn new(text: Bytes, ranges: Vec<Range<usize>>, is_json: bool) -> Self {
         Self { text, ranges, is_json, hint: None }
     }
 
-    /// Events that are JSON, and may span lines.
+    /// Creates events from JSON values, which may span lines.
     pub(crate) fn json(mut text: Bytes, ranges: Vec<Range<usize>>) -> Self {
         if ranges.iter().any(|range| memchr::memchr2(b'\n', b'\r', &text[range.clone()]).is_some()) {
             // JSON strings can't contain literal line breaks, so any line breaks here are just whitespace.
@@ -94,7 +94,7 @@ impl Events {
             }
             Err(error) => return Err(Error::not_json(&error, start)),
         };
-        let stripped = "`curl --data` removed the line ends: use `curl --data-binary @FILE` to keep them";
+        let stripped = "`curl --data` removed the line breaks: use `curl --data-binary @FILE` to keep them";
         let hint = (takes_text && ranges.len() > 1 && !json.contains(['\n', '\r'])).then_some(stripped);
         if ranges.is_empty() {
             return Err(Error::no_event());
@@ -147,7 +147,7 @@ impl Events {
         Part { events: self, ranges: &self.ranges }.iter()
     }
 
-    /// Returns parts of at most this many events.
+    /// Splits the events into chunks of at most this many events.
     #[inline]
     pub fn parts(&self, max_events: usize) -> impl Iterator<Item = Part<'_>> {
         self.ranges.chunks(max_events.max(1)).map(|ranges| Part { events: self, ranges })
@@ -177,7 +177,7 @@ impl<'a> Part<'a> {
         self.events.is_json
     }
 
-    /// Returns each event as a part of its own.
+    /// Splits the events into chunks of one event each.
     pub fn singles(self) -> impl Iterator<Item = Self> {
         self.ranges.chunks(1).map(move |ranges| Part { ranges, ..self })
     }

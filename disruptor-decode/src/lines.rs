@@ -25,7 +25,8 @@ pub(crate) struct Step {
 pub(crate) enum End {
     /// More input is expected.
     Open,
-    /// No more input is available for now. The last line is decoded if nothing could extend it.
+    /// No more input is available for now. The last line is decoded if it is complete even without a line
+    /// break.
     Idle,
     /// The last line is decoded even without a line break, but more lines may follow.
     Flushed,
@@ -52,8 +53,8 @@ impl Lines {
         Self { is_json, ends_at_cr, count, is_after_cr: false, is_discarding: false }
     }
 
-    /// Returns the number of lines so far, if that number is all that [`new`](Self::new) needs to restore the
-    /// state.
+    /// Returns the number of lines so far, if [`new`](Self::new) can restore the splitter's state from that
+    /// number alone.
     pub(crate) fn checkpoint(&self) -> Option<u64> {
         let is_plain = self.count > 0 && self.ends_at_cr == Some(self.is_json);
         (is_plain && !self.is_after_cr && !self.is_discarding).then_some(self.count)

@@ -13,9 +13,11 @@ pub enum Format {
     Ndjson,
     /// An array of events, or JSON values on one or several lines each.
     Json,
-    /// Like `Json`, except that a first line holding a complete array of non-objects is one event.
+    /// Like `Json`, with one exception. If the first line is a complete array of non-objects, that array is a
+    /// single event.
     JsonOrNdjson,
-    /// Like `Json`, except that a first line holding a complete array is always one event.
+    /// Like `Json`, with one exception. If the first line is a complete array, that array is always a single
+    /// event.
     NdjsonFile,
     /// CSV with a header. Each row becomes an object.
     Csv,

@@ -117,7 +117,7 @@ fn value_length(
     };
     if length.unwrap_or(text.len()) > max_bytes {
         return Err(
-            Error::too_large("value", at().lines, max_bytes).help("save it with a line for each event")
+            Error::too_large("value", at().lines, max_bytes).help("save the file with one event per line")
         );
     }
     Ok(length)

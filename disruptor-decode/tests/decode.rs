@@ -210,8 +210,8 @@ fn first_value_decides_the_type_of_a_column() {
         check_column(';', &[code, "5", "true"], &[&string, "\"5\"", "\"true\""]);
     }
     check_column(',', &["\"12345\"", "01234"], &["\"12345\"", "\"01234\""]);
-    let refused = "!line 3: column `v`: `01234` isn't a plain number, as the values above it are; correct \
-                   the value, or add `csv: {types: {v: string}}`";
+    let refused = "!line 3: column `v`: `01234` isn't a plain number, unlike the earlier values in this \
+                   column; correct the value, or add `csv: {types: {v: string}}`";
     check_column(
         ',',
         &["12345", "01234", "12E3", "n/a", "6"],
@@ -270,8 +270,8 @@ fn malformed_rows_are_refused_and_swallow_no_others() {
     check(Format::Csv, "Orders\na;b\n", &["!line 2: the header has 1 column, but this row has separators"]);
     check(Format::Csv, "a,a\n1,2\n", &["!line 1: two columns are named `a`"]);
     check(Format::Csv, "a,,b\n", &["!line 1: column 2 has no name"]);
-    check(Format::Csv, "x,2\ny,4\n", &["!line 1: the table seems to have no header: `2` is a number"]);
-    check(Format::Csv, "a,b\nb,a\nq,p\n", &["!line 2: this is the header again"]);
+    check(Format::Csv, "x,2\ny,4\n", &["!line 1: the CSV seems to have no header: `2` is a number"]);
+    check(Format::Csv, "a,b\nb,a\nq,p\n", &["!line 2: this row repeats the header"]);
     let mut small = Options::new(Format::Csv);
     small.max_event_bytes = 8;
     check_with(&small, "a,b\n\"y,2\nx,1\nz,3\n", &["!line 2: this row has more than 8", first, last]);

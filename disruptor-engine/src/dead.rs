@@ -1,4 +1,4 @@
-//! Dead letters: events that consumers gave up on. They are stored in a separate stream.
+//! Dead letters: events that consumers failed to handle. They are stored in a separate stream.
 //!
 //! The payload of a dead letter is the sequence (8 bytes), the consumer's name and the reason (each with a
 //! length of 2 bytes), and the event as it was stored.
@@ -25,7 +25,7 @@ const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
 /// The length to which the reason of a dead letter or a rejection is cut.
 const MAX_REASON_BYTES: usize = 10_000;
 
-/// The events that consumers of a stream gave up on. You can read them, change them and send them again.
+/// The events that a stream's consumers failed to handle. You can read them, change them and send them again.
 #[derive(Clone, Debug)]
 pub struct DeadLetters {
     stream: Stream,
@@ -61,7 +61,7 @@ impl DeadLetter<'_> {
 }
 
 impl Stream {
-    /// Returns the events that consumers have given up on.
+    /// Returns the dead letters: the events that consumers failed to handle.
     ///
     /// # Errors
     /// Fails like [`Stream::open`]. Dead letters have a stream of their own, in the directory `dead`.
@@ -71,18 +71,18 @@ impl Stream {
 }
 
 impl Consumer {
-    /// Gives up on the last event, and adds it to the [dead letters](crate::Stream::dead_letters).
+    /// Marks the last event as failed, and adds it to the [dead letters](crate::Stream::dead_letters).
     ///
     /// # Errors
-    /// Returns an [`Error`] if the event can't be stored there.
+    /// Returns an [`Error`] if the event can't be stored as a dead letter.
     ///
     /// # Panics
     /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (reason, (named, sequence, stored)) = (reason.into(), self.last());
         let letters = DeadLetters::of(&self.core)?;
-        // The dead letter is written outside the guard. On a full disk the write blocks, and inside the guard
-        // it would also block closing the stream. The dead letters have their own lock.
+        // The dead letter is written without holding the fence's guard. The write blocks on a full disk, and
+        // holding the guard would then prevent the stream from closing. The dead letters have their own lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, sequence, &reason, stored)?;
         files::point("dead.added");
@@ -91,7 +91,7 @@ impl Consumer {
 }
 
 impl DeadLetters {
-    /// Returns the dead letters of a stream, which are opened at the first call.
+    /// Returns the dead letters of a stream, opening them on the first call.
     pub(crate) fn of(core: &StreamCore) -> Result<Self, Error> {
         let mut open = lock(&core.dead);
         if let Some(stream) = open.clone() {

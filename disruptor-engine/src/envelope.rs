@@ -227,7 +227,7 @@ impl<'a> Event<'a> {
         self.payload
     }
 
-    /// Whether the publisher said that the payload is [JSON on one line](Message::json).
+    /// Whether the publisher declared that the payload is [JSON on one line](Message::json).
     #[must_use]
     #[inline]
     pub fn is_json(&self) -> bool {
@@ -314,7 +314,8 @@ impl<'a> Event<'a> {
         Message { payload: self.payload, ..message }.without_mark()
     }
 
-    /// Returns the idempotency key with which the event was published, unless its id is a plain one.
+    /// Returns the idempotency key with which the event was published, or `None` if the event has only a
+    /// plain message id.
     pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {
         let message = Fields(self.stored).message()?;
         IdempotencyKey::of_stored(message.id?, message.mark()?)

@@ -57,7 +57,7 @@ pub enum Error {
         name: String,
     },
     /// The stream is closed, and another stream may now be using its directory.
-    #[error("the stream is closed, and its directory may have another owner: open it again to write")]
+    #[error("the stream is closed, and another writer may now own its directory: open it again to write")]
     Fenced,
     /// The options of an engine's agents are invalid or inconsistent.
     #[error("agent `{agent}` can't start: {problem}")]
@@ -112,7 +112,7 @@ pub enum PublishError {
     #[error("the stream is closed: open it again to publish")]
     Closed,
     /// The event is larger than [`Options::max_event`](crate::Options::max_event).
-    #[error("the event has {bytes} bytes, and the stream takes at most {most}: raise `Options::max_event`")]
+    #[error("the event has {bytes} bytes, but the stream accepts at most {most}: raise `Options::max_event`")]
     TooLarge {
         /// The size of the event with its envelope.
         bytes: usize,
@@ -131,7 +131,7 @@ pub enum PublishError {
         /// The error of its `Encode`.
         reason: String,
     },
-    /// The engine is in memory, where messages have no envelope.
+    /// The engine runs in memory, so its messages have no envelope.
     #[error("an in-memory engine has no ids, timers or other envelope fields: use `EngineBuilder::durable`")]
     InMemory,
     /// A string in the envelope is too long.
@@ -153,7 +153,10 @@ pub enum PublishError {
     },
     /// The stream remembers the [idempotency key](crate::IdempotencyKey), but the key's first events are too
     /// old to compare.
-    #[error("the idempotency key was used up to event {last}, and its first events are too old to compare")]
+    #[error(
+        "the idempotency key was used up to event {last}, and the first events with that key are too old to \
+         compare"
+    )]
     KeyExpired {
         /// The last event with the key.
         last: Sequence,
@@ -183,7 +186,7 @@ pub enum ControlError {
         later: String,
     },
     /// The agent was drained, so it would never get the message.
-    #[error("agent `{agent}` was drained: it starts again only with its engine")]
+    #[error("agent `{agent}` was drained: it starts again only when its engine is restarted")]
     Drained {
         /// The agent.
         agent: String,
@@ -209,7 +212,7 @@ pub enum CommitError {
     #[error("the journal failed before the event was on the disk: publish it again")]
     Lost,
     /// The wait timed out. The event may still be committed.
-    #[error("the event isn't committed yet, but may still be: wait again")]
+    #[error("the event isn't committed yet, but may be committed later: wait again")]
     Timeout,
     /// The stream was closed before the event was committed.
     #[error("the stream was closed before the event was committed")]
@@ -221,7 +224,9 @@ pub enum CommitError {
 #[non_exhaustive]
 pub enum ConsumeError {
     /// Retention has removed the event.
-    #[error("event {wanted} was removed: continue at {first}, the first that is left, with `Consumer::seek`")]
+    #[error(
+        "event {wanted} was removed: continue at {first}, the oldest retained event, with `Consumer::seek`"
+    )]
     Gone {
         /// The sequence that the consumer wanted.
         wanted: Sequence,

@@ -114,8 +114,8 @@ pub struct Reading {
     pub current: Option<u64>,
     /// The number of published events that aren't handled yet.
     pub lag: u64,
-    /// The part of the lag that upstream consumers have already released. The agent or stage is responsible
-    /// only for these events.
+    /// The number of lagging events that upstream consumers have already handled. The agent or stage is
+    /// responsible only for these events.
     pub waiting: u64,
     /// How long the current call has been running.
     pub busy_for: Option<Duration>,
@@ -131,7 +131,7 @@ pub struct Reading {
     pub is_halted: bool,
 }
 
-/// Counts the whole lag as waiting, as if the agent or stage had no upstream consumers.
+/// Attributes the whole lag to this agent or stage, as if it had no upstream consumers.
 impl From<&Status> for Reading {
     fn from(status: &Status) -> Self {
         Self {
@@ -155,7 +155,7 @@ impl From<&Status> for Reading {
 pub struct Violation {
     /// Which limit is exceeded.
     pub reason: AlertReason,
-    /// Whether the consumer counts as not working at all.
+    /// Whether the consumer is considered completely down.
     pub is_critical: bool,
     /// How long the limit has been exceeded, if the rule tracks that.
     pub duration: Option<Duration>,

@@ -2,7 +2,7 @@
 //!
 //! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. In part 3, for example, they get `KEY-3`, `KEY-3/1`, ….
 //! Another key could produce the same string, so each event also has a [`Mark`]. The mark says how to parse
-//! the id, and what follows the event.
+//! the id, and whether more events follow under the same key.
 
 use std::fmt::Write;
 
@@ -18,8 +18,8 @@ pub struct IdempotencyKey<'a> {
     pub(crate) next: Next,
 }
 
-/// What follows an event under the same [`IdempotencyKey`]. The stream uses this to distinguish a longer
-/// request from the retry of a partially stored request.
+/// Whether more events follow an event under the same [`IdempotencyKey`]. The stream uses this to distinguish
+/// a longer request from the retry of a partially stored request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
@@ -52,7 +52,7 @@ impl<'a> IdempotencyKey<'a> {
         Self { first: events, ..self }
     }
 
-    /// Says what follows the last event of this call. The default is [`Next::End`].
+    /// Declares whether more events follow the last event of this call. The default is [`Next::End`].
     pub fn followed_by(self, next: Next) -> Self {
         Self { next, ..self }
     }
@@ -112,8 +112,9 @@ pub(crate) fn split_number(id: &str, separator: char) -> Option<(&str, u32)> {
     Some((rest, number.parse().ok()?))
 }
 
-/// Four bits about an event with an [`IdempotencyKey`]. They are stored as a reserved value of the envelope's
-/// `version`, since a new field would make the event unreadable for a replica of an earlier release.
+/// Four bits of metadata for an event with an [`IdempotencyKey`]. They are stored as a reserved value of the
+/// envelope's `version`, because a new field would make the event unreadable for a replica of an earlier
+/// release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark(u32);
 

@@ -1,8 +1,8 @@
 //! Durable, ordered event streams.
 //!
-//! A [`Stream`] is a directory. Any thread can publish to it. The stream gives all events one order and syncs
-//! them to the disk. Consumers read from any sequence, live or years later. Named consumers, timers and dead
-//! letters continue after a restart.
+//! A [`Stream`] is a directory. Any thread can publish to it. The stream puts all events in a total order and
+//! syncs them to disk. Consumers can start at any sequence, whether the events are new or years old. Named
+//! consumers, timers and dead letters continue after a restart.
 //!
 //! | to | use |
 //! |---|---|

@@ -10,8 +10,8 @@ use disruptor_crash::{Harness, Run, directory};
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Message, Options, Start};
 use testkit::{LONG, Patience};
 
-/// Messages below this number are published by the test. For each of them, an agent publishes a message that
-/// is `OWN` higher.
+/// The test publishes messages with values below this number. For each of them, an agent publishes a message
+/// with the value plus `OWN`.
 const OWN: u64 = 1_000;
 const MESSAGES: u64 = 120;
 

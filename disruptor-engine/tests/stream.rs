@@ -1,4 +1,4 @@
-//! Streams as users see them: publishing, reading, restarts, order, outcomes, timers and retention.
+//! Tests the public API of streams: publishing, reading, restarts, order, outcomes, timers and retention.
 
 use std::ops::Range;
 use std::path::Path;

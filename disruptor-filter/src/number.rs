@@ -125,7 +125,7 @@ pub(crate) fn to_double(literal: &str) -> f64 {
     }
 }
 
-/// Reads the commonest literals, which a double holds exactly.
+/// Reads the most common literals: small integers, which a double represents exactly.
 #[inline]
 fn small_integer(literal: &str) -> Option<i64> {
     let append =

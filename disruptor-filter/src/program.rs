@@ -12,7 +12,7 @@ use crate::syntax::{self, CompileError};
 use crate::tree::{Id, Node, Tree};
 use crate::value::{Value, decode};
 
-/// What a filter can ask about an event besides its data.
+/// The information about an event, other than its data, that a filter can access.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Metadata<'a> {
@@ -177,12 +177,14 @@ impl Program {
             count == 1
         })?;
         if count > 1 {
-            return Err(Error::new("the map has several results for one event; put them in brackets"));
+            return Err(Error::new(
+                "the map has several results for one event; wrap the filter in `[…]` to collect them",
+            ));
         }
         Ok(count == 1)
     }
 
-    /// Hands results to `receive` for as long as it returns true.
+    /// Passes results to `receive` for as long as it returns true.
     fn run(
         &self,
         data: &[u8],

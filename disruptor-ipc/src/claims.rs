@@ -1,5 +1,5 @@
-//! Claims that dead producers have left in an ended stream. No new producer will start, so none will clean up
-//! these claims.
+//! Cleans up claims that dead producers have left in a closed stream. No new producer will start on that
+//! stream, so no producer would clean them up.
 
 use disruptor_runtime::processes::{self, Layout, Publication};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use disruptor_runtime::SpawnError;
 use thiserror::Error;
 
-/// What to do about a ring whose file is gone.
+/// The hint that is shown when a ring's file has been removed.
 pub(crate) const REMOVED: &str = "the ring's file was removed, so no process can attach: restart all processes; \
     systemd removes a user's files in /dev/shm at logout unless logind.conf has `RemoveIPC=no`";
 
@@ -24,8 +24,9 @@ pub enum Error {
     },
     /// There is no such ring.
     #[error(
-        "there is no ring `{ring}`: start the process that creates it first, or let this one wait with \
-         `Options::wait`; if that process is running, the ring's file was removed, so restart it"
+        "there is no ring `{ring}`: start the process that creates it first, or wait for the ring with \
+         `Options::wait`. If that process is already running, the ring's file was removed: restart the \
+         process"
     )]
     NoRing {
         /// The ring's name.
@@ -48,15 +49,15 @@ pub enum Error {
     /// The ring was created by a process with a different declaration.
     #[error(
         "ring `{ring}` was created with a different declaration: it has `{there}`, but this process has \
-         `{here}`; build all processes from the same source, and stop those of the old build; \
+         `{here}`; build all processes from the same source, and stop the old build's processes; \
          `Options::discard` or `disruptor ring clean` discards the events that they leave behind"
     )]
     Differs {
         /// The ring's name.
         ring: String,
-        /// The first line that differs, in the ring.
+        /// The first line that differs, as stored in the ring.
         there: String,
-        /// The same line in this process.
+        /// The corresponding line in this process's declaration.
         here: String,
     },
     /// The ring's stream has ended, and a stage hasn't handled the last events yet.
@@ -86,11 +87,13 @@ pub enum Error {
         /// The names of all stages.
         known: Vec<String>,
     },
-    /// A shard worker has died, and may have left a half-written field whose type has invalid bit patterns.
-    /// The dead worker's events can't be distinguished from the other workers' events.
+    /// A shard worker has died, and may have left a field half written, with an invalid value. The field
+    /// can't be repaired, because the dead worker's events can't be distinguished from those of the other
+    /// workers.
     #[error(
-        "ring `{ring}`: stage `{stage}` has several workers, and the one that died may have left `{field}` \
-         half written: let such a stage write only numbers, or discard the ring with `Options::discard`"
+        "ring `{ring}`: stage `{stage}` has several workers, and the worker that died may have left \
+         `{field}` half written: let such a stage write only numbers, or discard the ring with \
+         `Options::discard`"
     )]
     HalfWritten {
         /// The ring's name.
@@ -108,7 +111,7 @@ pub enum Error {
     SkipsWriter {
         /// The stage.
         stage: String,
-        /// The first entry of its access list that writes.
+        /// The first writing entry in the stage's access list.
         access: String,
     },
     /// The process of a tap has died.
@@ -119,10 +122,10 @@ pub enum Error {
         /// The process.
         pid: u32,
     },
-    /// Too many observers hold back the pipeline.
+    /// Too many observers have asked the pipeline to wait for them.
     #[error(
         "tap `{ring}`: {most} observers already hold back the pipeline, which is the maximum: stop one of \
-         them, or let this one miss events"
+         them, or let this observer miss events"
     )]
     TooManyObservers {
         /// The tap's name.
@@ -267,9 +270,9 @@ impl fmt::Display for Missing {
 /// Returns the hint for [`Error::Owned`].
 fn how_to_get_part(owner: &Owner) -> &'static str {
     if owner.status.is_alive() {
-        "stop that process first, or leave this part to it (`Elsewhere`, `Options::stages`)"
+        "stop that process first, or let it keep this role (`Elsewhere`, `Options::stages`)"
     } else {
-        "another process of the ring holds this part for now and may be stopped: resume it or kill it \
+        "another process is temporarily holding this role, and may be suspended: resume it or kill it \
          (`disruptor ring inspect` shows the processes), and retry"
     }
 }

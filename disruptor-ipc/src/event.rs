@@ -49,12 +49,12 @@ use std::ptr;
 /// `is_valid` must return true only if the bytes are a valid value.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be shared between processes",
-    label = "this may have a pointer, or a layout that other processes cannot check",
+    label = "this type may contain a pointer, or have a layout that other processes cannot check",
     note = "use `Text<32>` for text, `Bytes<256>` for bytes, and arrays for lists; derive `Shareable` for \
             structs and enums of your own, also in place of tuples and `Option`"
 )]
 pub unsafe trait Shareable: Sized + Send + Sync + 'static {
-    /// Returns true if every bit pattern is valid, for one `field` or for all.
+    /// Returns true if every bit pattern is valid for `field`, or for the whole type if no field is given.
     fn takes_any_bits(field: Option<&str>) -> bool;
 
     /// Adds the layout of a value called `name`, at the byte offset `at` in the event.

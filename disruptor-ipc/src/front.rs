@@ -1,5 +1,5 @@
-//! The first part of a ring's file. It records which pipeline the ring was created for, and which processes
-//! use the ring. The pipeline's shared memory comes after this part.
+//! The "front" is the first part of a ring's file. It records which pipeline the ring was created for, and
+//! which processes use the ring. The pipeline's shared memory comes after this part.
 
 use std::cell::UnsafeCell;
 use std::fs::File;
@@ -20,7 +20,8 @@ use crate::{OnDeath, Shareable as _, Text, point};
 /// The size of the pages that processes can share.
 pub(crate) const PAGE: usize = 4096;
 const MAGIC: [u8; 8] = *b"disrupt\n";
-/// The notes begin with a counter that a producer may update often. Keep them off the marks' cache lines.
+/// The notes begin with a counter that a producer may update often. This alignment keeps the notes on
+/// different cache lines from the marks.
 const NOTES_ALIGN: usize = 128;
 
 /// The states of a ring. The state value only ever increases.
@@ -62,7 +63,7 @@ const WRITTEN: u32 = 2;
 
 #[repr(C)]
 struct Written {
-    /// The process that has died, or 0 if a handler failed.
+    /// The id of the process that died, or 0 if a handler failed.
     died: u32,
     panic: u32,
     sequence: Sequence,
@@ -71,8 +72,9 @@ struct Written {
     cause: Text<1024>,
 }
 
-/// A role in the ring that only one process can own at a time. The owner locks the file's byte at the seat's
-/// number, so the lock shows whether the owner is alive.
+/// A seat is a role in the ring, either the producer or a stage, that only one process can own at a time. The
+/// owner locks the byte of the file whose offset is the seat's number, so the lock shows whether the owner is
+/// alive.
 #[repr(C)]
 pub(crate) struct Seat {
     /// The process that has the seat, or had it last.
@@ -81,11 +83,12 @@ pub(crate) struct Seat {
     pub(crate) state: AtomicU32,
     /// An [`OnDeath`].
     pub(crate) on_death: AtomicU32,
-    /// Nonzero if a process wants this seat while another process holds it on behalf of the dead owner.
+    /// Nonzero if a process is waiting to take this seat, while another process holds it on behalf of the
+    /// dead owner.
     pub(crate) wanted: AtomicU32,
 }
 
-/// What has happened to a seat.
+/// The state of a seat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum SeatState {
@@ -110,7 +113,7 @@ impl Seat {
 
     /// Returns what happens when the seat's process dies.
     pub(crate) fn on_death(&self) -> OnDeath {
-        // Relaxed: the policy was written before the ring's file got its name.
+        // Relaxed: the policy was written before the ring's file was linked under its name.
         let declared = self.on_death.load(Ordering::Relaxed);
         [OnDeath::Skip, OnDeath::End].into_iter().find(|then| *then as u32 == declared).unwrap_or_default()
     }
@@ -305,9 +308,9 @@ impl Front {
         unsafe { slice::from_raw_parts(self.0.as_ptr().add(at).cast(), notes) }
     }
 
-    /// Records a failure, unless a failure is already recorded. `died` is the process that has died, or 0.
-    /// Returns true if this was the first failure. If the caller dies while writing the record, the next
-    /// caller records its own failure instead.
+    /// Records a failure, unless a failure is already recorded. `died` is the id of the process that died, or
+    /// 0 if none died. Returns true if this was the first failure. If the caller dies while writing the
+    /// record, the next caller records its own failure instead.
     ///
     /// # Safety
     /// No other thread of any process calls this at the same time.
@@ -333,7 +336,7 @@ impl Front {
         true
     }
 
-    /// Returns the first failure, and the process that has died, or 0.
+    /// Returns the first failure, together with the id of the process that died, or 0 if none died.
     pub(crate) fn failure(&self) -> Option<(FailureText, u32)> {
         let record = &self.header().failure;
         // Acquire: pairs with `fail`.

@@ -1,4 +1,4 @@
-//! Missed deadlines, with the processes that caused them.
+//! Timeout errors that identify the processes that caused the delay.
 
 use std::error::Error;
 use std::fmt;
@@ -11,7 +11,8 @@ use crate::error::{Owner, REMOVED, Status};
 use crate::ring::Ring;
 use crate::segment::PRODUCER;
 
-/// The error of a call with a deadline, and the processes that held it up: see [`Ring::explain`].
+/// The error of a call with a deadline, together with the processes that blocked the call: see
+/// [`Ring::explain`].
 #[derive(Clone, Debug)]
 pub struct Late<E> {
     /// The ring's name.
@@ -56,7 +57,7 @@ impl<H> Timed for JoinError<H> {
 }
 
 impl Ring {
-    /// Takes the error of a call with a deadline, and adds the processes that held the call up.
+    /// Takes the error of a call with a deadline, and adds the processes that blocked the call.
     ///
     /// ```no_run
     /// # use disruptor_ipc::{Elsewhere, Processes, Ring, Shareable};
@@ -78,9 +79,9 @@ impl Ring {
         Late { ring: self.name().to_owned(), waits_for, error }
     }
 
-    /// Returns what the pipeline is waiting for. That is every stage that has a backlog but no running
-    /// process, plus the slowest of the other stages. If no stage has a backlog, returns the producer. If the
-    /// pipeline has ended, returns nothing.
+    /// Returns the parts that the pipeline is waiting for. These are every stage that has a backlog but no
+    /// running process, plus the slowest of the other stages. If no stage has a backlog, returns the
+    /// producer. If the pipeline has ended, returns nothing.
     #[must_use]
     pub fn waits_for(&self) -> Vec<Owner> {
         // Read the producer first and then the stages in order, so that no stage falsely appears to lag.
@@ -126,7 +127,9 @@ impl<E: Timed> fmt::Display for Late<E> {
                 (Status::Left | Status::Dead, _) => "start it again",
                 (Status::Stopped, _) => "resume it (`kill -CONT`)",
                 (Status::Alive | Status::Skipped, Some(_)) => "it is the slowest",
-                (Status::Alive | Status::Skipped, None) => "drop it there to end the stream",
+                (Status::Alive | Status::Skipped, None) => {
+                    "drop the producer in that process to end the stream"
+                }
             };
             write!(f, "{}{owner}: {hint}", if index > 0 { "; " } else { "" })?;
         }

@@ -38,7 +38,7 @@
 //! `docs/library/processes.md` is the guide. This crate works on Linux; elsewhere `create` and `attach`
 //! return an error.
 
-// The derive macro names this crate.
+// The code that the derive macro generates refers to this crate by name.
 extern crate self as disruptor_ipc;
 
 #[cfg(target_os = "linux")]

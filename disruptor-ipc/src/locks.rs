@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 
 /// The byte on which every process that uses the ring holds a read lock.
 pub(crate) const MEMBERS: usize = 1 << 30;
-/// The byte that a process locks while it changes what the ring's name refers to.
+/// The byte that a process locks while it links or unlinks the ring's file name.
 pub(crate) const NAME: usize = MEMBERS + 1;
 /// The byte that a process locks while it records a failure.
 pub(crate) const FAILURE: usize = MEMBERS + 2;
@@ -66,7 +66,7 @@ fn range(byte: usize, kind: libc::c_int) -> libc::flock {
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: byte as libc::off_t,
         l_len: 1,
-        // These locks belong to no process.
+        // OFD locks belong to the open file rather than to a process, so the pid must be 0.
         l_pid: 0,
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u32)]
 pub enum OnDeath {
-    /// The pipeline waits until a process runs the stage again. The stage then resumes where it was, and up
-    /// to one batch of events is redelivered.
+    /// The pipeline waits until a process runs the stage again. The stage then resumes at its last position,
+    /// and up to one batch of events is redelivered.
     #[default]
     Hold = 0,
     /// The pipeline continues without the stage, and doesn't keep events for it. When the stage is restarted,
@@ -66,8 +66,8 @@ impl Options {
         self
     }
 
-    /// Runs only the named stages in this process, even if other stages have handlers. This lets one program
-    /// take any role. By default, the process runs all stages whose handler isn't
+    /// Runs only the named stages in this process, even if other stages have handlers. This lets the same
+    /// program run any of the stages. By default, the process runs all stages whose handler isn't
     /// [`Elsewhere`](crate::Elsewhere).
     pub fn stages<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.stages = Some(names.into_iter().map(Into::into).collect());
@@ -87,7 +87,7 @@ impl Options {
         self
     }
 
-    /// Returns what was last set for this stage.
+    /// Returns the policy that was most recently set for this stage.
     #[cfg(target_os = "linux")]
     pub(crate) fn on_death_of(&self, name: &str) -> OnDeath {
         self.on_death.iter().rev().find(|(stage, _)| stage == name).map_or(OnDeath::Hold, |(_, then)| *then)

@@ -26,9 +26,9 @@ pub trait Processes: Sized {
 
     /// Creates the ring, starts the stages of this process, and returns the producer.
     ///
-    /// If the ring still exists because its processes have died, publishing resumes after the last published
-    /// event, and the stages receive the events that they haven't handled yet. If the ring's stream has
-    /// ended, the ring is replaced.
+    /// The ring may still exist because its previous processes died. In that case, publishing resumes after
+    /// the last published event, and the stages receive the events that they haven't handled yet. If the
+    /// ring's stream has ended, the ring is replaced.
     ///
     /// Dropping the producer ends the stream for all processes. The stream doesn't end if the process dies or
     /// calls `std::process::exit`. Joining the pipeline waits for the stages of all processes.
@@ -40,7 +40,7 @@ pub trait Processes: Sized {
         Self::Event: Shareable;
 
     /// Starts the stages of this process on a ring that another process has created. A stage whose process
-    /// has died resumes where it was, and up to one batch of events is redelivered.
+    /// has died resumes at its last position, and up to one batch of events is redelivered.
     ///
     /// Dropping the `Running` stops nothing: the stages run until the stream ends or the process exits.
     ///

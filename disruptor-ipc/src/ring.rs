@@ -126,7 +126,7 @@ impl Ring {
     }
 
     /// Waits until every required stage is running in some process. A stage is required unless it is skipped
-    /// or has ended. Call this before publishing the first event if events must never wait for a missing
+    /// or has ended. Call this before you publish the first event, so that no event has to wait for a missing
     /// stage.
     ///
     /// # Errors
@@ -180,7 +180,7 @@ impl Ring {
     /// Removes the ring if no process owns a part of it. Unhandled events are lost.
     ///
     /// # Errors
-    /// [`Error::Owned`] with a process that still has a part.
+    /// [`Error::Owned`] if a process still owns a part of the ring.
     pub fn remove(self) -> Result<(), Error> {
         self.segment.unlink_if_unused()
     }
@@ -191,15 +191,15 @@ impl Ring {
         stages.into_iter().find(|stage| stage.backlog > 0).map(|stage| (stage.stage, stage.backlog))
     }
 
-    /// True if the stream has ended, no events are pending for the stages that never attached, and no
-    /// remaining process could be waiting for those stages.
+    /// True if the stream has ended and the stages that never attached don't matter. They don't matter if
+    /// they have no pending events, and no remaining process could be waiting for them.
     pub(crate) fn is_left(&self) -> bool {
         self.snapshot().state != StateSnapshot::Running
             && self.unhandled().is_none()
             && !self.others().any(|owner| owner.status.is_alive())
     }
 
-    /// Returns the owners of the parts that weren't taken through this handle.
+    /// Returns the owners of the ring's parts, except for the parts that this handle holds.
     pub(crate) fn others(&self) -> impl Iterator<Item = Owner> {
         let seats = 0..self.segment.front.seats().len();
         seats.filter(|seat| !self.segment.has(*seat)).map(|seat| self.segment.owner(seat))

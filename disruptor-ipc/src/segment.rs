@@ -46,14 +46,14 @@ pub(crate) struct Segment {
     /// The locks on this file show which parts of the ring this process owns.
     file: File,
     pub(crate) front: Arc<Front>,
-    /// True if this process has made the file.
+    /// True if this process created the file.
     pub(crate) is_new: bool,
     /// The seats that this process holds. Until the process has started, this also stores each seat's
     /// previous contents.
     mine: Mutex<BTreeMap<usize, Option<Before>>>,
     /// The address of the pipeline's memory while it is mapped.
     memory: AtomicPtr<u8>,
-    /// Held by the thread that changes the name or records a failure.
+    /// Held by the thread that links or unlinks the file, or records a failure.
     turn: Mutex<()>,
     removal: Once,
     id: u128,
@@ -140,14 +140,15 @@ impl Segment {
     pub(crate) fn open_to_use(options: &Options, kind: Kind) -> Result<Option<Self>, Error> {
         let Some(this) = Self::open(&options.folder, &options.name, kind)? else { return Ok(None) };
         let user = this.file.metadata().map_err(|source| this.refused("look at its file", source))?.uid();
-        // SAFETY: the call reads a number.
+        // SAFETY: the call has no preconditions, and only returns a number.
         let is_trusted = [0, unsafe { libc::geteuid() }].contains(&user) || options.users.contains(&user);
         if is_trusted { Ok(Some(this)) } else { Err(Error::OtherUser { file: this.path.clone(), user }) }
     }
 
     fn new(name: String, path: PathBuf, file: File, front: Front, is_new: bool) -> Self {
         let (mine, memory) = (Mutex::default(), AtomicPtr::default());
-        // Inode numbers repeat after a reboot, and rings of older builds have no nonce.
+        // The id combines the inode number and the nonce, because inode numbers repeat after a reboot, and
+        // rings from older builds have no nonce.
         let id =
             u128::from(file.metadata().map_or(0, |file| file.ino())) << 32 | u128::from(front.header().nonce);
         let (turn, removal) = (Mutex::default(), Once::new());
@@ -209,7 +210,8 @@ impl Segment {
         Err(self.refused("link its file", error))
     }
 
-    /// Unlinks the ring's name, if it still refers to this file. Processes that already use the ring keep it.
+    /// Unlinks the ring's name, if it still refers to this file. Processes that already use the ring keep
+    /// access to it.
     pub(crate) fn unlink(&self) {
         // The lock keeps other processes from changing the name between the two steps. If the lock can't be
         // taken, the name isn't unlinked, and the next `create` retries.
@@ -226,7 +228,7 @@ impl Segment {
     /// Returns `None` if another process doesn't release the lock, for example because that process is
     /// stopped.
     fn exclusively<T>(&self, byte: usize, work: impl FnOnce() -> T) -> Option<T> {
-        // The threads of a process share the file's locks.
+        // File locks don't exclude threads of the same process, so take a mutex too.
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let begun = Instant::now();
         while !locks::lock(&self.file, byte).unwrap_or(false) {
@@ -240,10 +242,10 @@ impl Segment {
         Some(done)
     }
 
-    /// Records a failure, unless one is already recorded, and notifies the other processes. `died` is the
-    /// process that has died, or 0.
+    /// Records a failure, unless one is already recorded, and notifies the other processes. `died` is the id
+    /// of the process that died, or 0 if none died.
     fn fail(&self, failure: &FailureText, died: u32) {
-        // SAFETY: every caller has this lock.
+        // SAFETY: every caller holds this lock.
         if self.exclusively(FAILURE, || unsafe { self.front.fail(failure, died) }) == Some(true) {
             point("failure.written");
             self.front.header().news.raise();
@@ -304,7 +306,8 @@ impl Segment {
     /// Fails if the ring was created with a different declaration than `here`.
     pub(crate) fn compare(&self, here: &str) -> Result<(), Error> {
         if !self.front.is_usable() {
-            let reason = "an older version of disruptor-ipc created it; restart its program with this one";
+            let reason = "an older version of disruptor-ipc created it; restart the program that created it \
+                          with this version";
             return Err(Error::NotARing { file: self.path.clone(), reason });
         }
         match difference(self.front.text(), here) {
@@ -318,7 +321,8 @@ impl Segment {
         Error::NotARing { file: self.path.clone(), reason: "its size is wrong" }
     }
 
-    /// Returns the progress words of the stages that haven't ended. The pipeline must use the segment now.
+    /// Returns the progress words of the stages that haven't ended. The pipeline must currently be using the
+    /// segment.
     fn running(&self) -> impl Iterator<Item = usize> {
         // Two stages may end at the same time in two processes. These fences guarantee that at least one
         // stage sees that both have ended.
@@ -355,7 +359,7 @@ unsafe impl processes::Segment for Segment {
     }
 
     unsafe fn map(&self, pages: *mut u8, bytes: usize) -> io::Result<()> {
-        // SAFETY: the call reads a number.
+        // SAFETY: the call has no preconditions, and only returns a number.
         let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         if usize::try_from(page) != Ok(PAGE) {
             let message = format!("this kernel has pages of {page} bytes, and a ring needs {PAGE}");

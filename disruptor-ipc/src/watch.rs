@@ -115,7 +115,7 @@ impl Watch {
         }
     }
 
-    /// Whether the pipeline can't finish unless another process attaches.
+    /// True if the pipeline can finish only after another process attaches.
     fn needs_a_process(&self, present: &Present, segment: &Segment) -> bool {
         (0..self.front.seats().len()).any(|seat| {
             let is_needed = seat.checked_sub(1).map_or(self.state == 0, |word| !present.stage(word).1);
@@ -158,7 +158,7 @@ impl Watch {
                 let (member, weak) = (self.member.clone(), Arc::downgrade(segment));
                 let name = format!("{}/skip {}", segment.name, segment.label(word));
                 if thread::Builder::new().name(name).spawn(move || skip(&member, &weak, word)).is_err() {
-                    // Another process may be able to.
+                    // Release the seat, because another process may be able to start the skipping thread.
                     segment.give_back(seat, SeatState::Skipped);
                 }
             }
@@ -200,7 +200,7 @@ fn skip(member: &Member, segment: &Weak<Segment>, word: usize) {
 }
 
 impl Died {
-    /// Returns the death that caused a failure, if one did.
+    /// If a process death caused this failure, returns that death.
     #[must_use]
     pub fn of(failure: &Failure) -> Option<Self> {
         match failure.cause() {

@@ -24,7 +24,7 @@ disruptor! {
     < double -> book >
 }
 
-/// Plays a part in a process that a test has started.
+/// The entry point of a child process. Runs the part that the test has assigned to it.
 #[test]
 fn process() {
     let Some(part) = Part::of_process() else { return };

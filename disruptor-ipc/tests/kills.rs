@@ -72,7 +72,7 @@ fn check(sequence: Sequence, trade: &Trade) -> Result<(), String> {
     if *trade == whole { Ok(()) } else { Err(format!("event {sequence} is {trade:?}")) }
 }
 
-/// Resumes where the killed process was, and checks the result against its reports.
+/// Resumes from where the killed process stopped, and checks the result against that process's reports.
 fn resume(run: &Run) -> Result<(), String> {
     let told = |what: &str| {
         let told = run.told.iter().filter_map(|line| line.strip_prefix(what)?.trim().parse::<i64>().ok());
@@ -105,7 +105,7 @@ fn resume(run: &Run) -> Result<(), String> {
             }
             last
         }
-        // The stream had ended. Its stages still get the last events.
+        // The stream ended before the kill, but its stages must still receive the last events.
         Err(Error::Unfinished { .. }) => {
             let running = trades().attach(&options).map_err(|error| error.to_string())?;
             running.join().map_err(|failure| failure.to_string())?;

@@ -72,7 +72,7 @@ fn child() {
     let [first, second] = [publish(0), publish(1)];
     drop(producer);
     first.join().expect("no panic");
-    // The other one may be writing.
+    // The other producer may be writing.
     running.monitor().drain();
     second.join().expect("no panic");
     running.join().expect("no stage fails");
@@ -100,7 +100,7 @@ fn resume(run: &Run) -> Result<(), String> {
             producer.publish(|item| write(item, 2, 0)).map_err(|error| error.to_string())?;
             running
         }
-        // The stream had ended. Its stage still gets the last events.
+        // The stream ended before the kill, but its stage must still receive the last events.
         Err(Error::Unfinished { .. }) => items().attach(&options).map_err(|error| error.to_string())?,
         Err(error) => return Err(error.to_string()),
     };

@@ -64,7 +64,7 @@ fn book(trade: &Trade, sequence: Sequence, _: bool) {
     point("book.done");
 }
 
-/// Plays a part, and reports how the pipeline ended for it.
+/// Runs one part of the pipeline, and reports how the pipeline ended in this process.
 #[test]
 fn part() {
     let (Some(folder), Ok(part), Ok(policy)) = (directory(), env::var(PART), env::var(POLICY)) else {
@@ -116,7 +116,7 @@ fn handle(options: Options) -> Result<(), Failure> {
             tell("attached");
             running.join().map(drop)
         }
-        // The others have finished without this process.
+        // The other processes have finished without this process.
         Err(Error::Ended { .. } | Error::NoRing { .. }) => Ok(()),
         Err(error) => panic!("{error}"),
     }
@@ -159,10 +159,10 @@ impl Drop for Life {
     }
 }
 
-/// The steps at which the first process of each part dies.
+/// For each part, the step at which its first process is killed.
 type Kills = BTreeMap<&'static str, Kill>;
 
-/// The processes of one ring, in the order of their starts.
+/// The processes of one ring, in the order in which they were started.
 struct Run {
     lives: Vec<Life>,
     victim: &'static str,
@@ -222,7 +222,7 @@ impl Run {
         let Ok(ring) = self.ring() else { return life.part == PRODUCER && !life.has_told("attached") };
         let is_ending = self.then == OnDeath::End && self.victim != PRODUCER;
         if life.part == PRODUCER && (is_ending || ring.snapshot().state != StateSnapshot::Running) {
-            // Another producer would begin a new stream.
+            // Don't restart the producer, because it would begin a new stream.
             return false;
         }
         let has_part = ring.owners().iter().any(|owner| owner.pid == life.child.id());

@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 
 use memmap2::MmapMut;
 
-/// The size of a huge page on common machines. Elsewhere it is just a round number.
+/// The size of a huge page on common machines. On machines with another size, the buffer still works.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The initial capacity of a buffer. An idle journal would waste a huge page.
@@ -40,7 +40,8 @@ impl Buffer {
         #[cfg(target_os = "linux")]
         let _ = memory.advise(memmap2::Advice::HugePage);
         let base = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES;
-        // The capacity is the same wherever the kernel has placed the mapping.
+        // Compute the limit from the aligned start, so that the capacity doesn't depend on the mapping's
+        // address.
         let limit = base + bytes - HUGE_PAGE_BYTES;
         Self { memory, base, limit, end: base }
     }
@@ -107,7 +108,7 @@ impl Buffer {
     }
 }
 
-/// Fails as a `Vec` does when allocation fails.
+/// Handles an allocation failure in the same way as a `Vec`.
 #[cold]
 fn refused(bytes: usize) -> ! {
     handle_alloc_error(Layout::from_size_align(bytes, 1).unwrap_or(Layout::new::<u8>()))

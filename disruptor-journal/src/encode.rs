@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 pub use self::postcard::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
 use crate::buffer::Buffer;
 
-/// Receives an event's bytes, directly into the frame that will be written.
+/// Receives an event's bytes, and appends them directly to the frame that will be written.
 #[derive(Debug)]
 pub struct Encoder<'a>(pub(crate) &'a mut Buffer);
 
@@ -210,8 +210,8 @@ numbers!(u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64);
 
 /// Encodes a value as its bytes in memory.
 ///
-/// For types that derive zerocopy's `IntoBytes` and `Immutable`. The byte order is the machine's; with field
-/// types such as `zerocopy::little_endian::U64` every machine can read the journal.
+/// For types that derive zerocopy's `IntoBytes` and `Immutable`. Values are stored in native byte order. To
+/// make the journal portable, use field types such as `zerocopy::little_endian::U64`.
 ///
 /// # Errors
 /// None.

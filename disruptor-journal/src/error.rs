@@ -31,7 +31,7 @@ pub enum Error {
         /// The journal's directory.
         path: PathBuf,
     },
-    /// The journal is damaged in a way that no crash explains. Nothing was changed.
+    /// The journal is damaged in a way that a crash can't cause. Nothing was changed.
     #[error(transparent)]
     Damaged(#[from] Box<Damage>),
     /// There is no journal in this directory.
@@ -94,7 +94,7 @@ pub enum Error {
     Gone {
         /// The requested sequence.
         wanted: Sequence,
-        /// The first sequence that is left.
+        /// The oldest sequence that is still retained.
         first: Sequence,
     },
     /// The journal ends before this sequence.
@@ -114,8 +114,8 @@ pub enum Error {
         /// Its sequence in the journal.
         sequence: Sequence,
     },
-    /// A replay was started in a shared ring that already had events, or was interrupted there. The stages
-    /// that outlived the replaying process would get events twice, or miss some.
+    /// A replay was started in a shared ring that already had events, or a replay into a shared ring was
+    /// interrupted. The stages that outlived the replaying process would get events twice, or miss some.
     #[error(
         "the shared ring has outlived an earlier process, so a replay would leave its stages with the wrong \
          state: stop all processes of the pipeline, create the ring with `Options::discard`, and replay into \
@@ -126,8 +126,8 @@ pub enum Error {
     /// sequence.
     #[error(
         "the shared ring redelivered the event with sequence {sequence}, but the journal holds a different \
-         one there: since the stage's process died, the journal was changed or the encoding of events has \
-         changed; restart the earlier build, or create the ring with `Options::discard` and replay into it"
+         event at that sequence: the journal or the event encoding has changed since the stage's process \
+         died; restart the earlier build, or create the ring with `Options::discard` and replay into it"
     )]
     RingDiffers {
         /// Its sequence in the journal.
@@ -167,9 +167,9 @@ pub enum Error {
 /// Where a journal is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{} is damaged at offset {offset}: {found}, where {expected} is expected{}; nothing was changed: \
-     restore the file from a backup, or examine what is left (`inspect`, `dump`) and cut the journal off \
-     there (`truncate`)",
+    "{} is damaged at offset {offset}: {found}, where {expected} is expected{}; nothing was changed: restore \
+     the file from a backup, or examine the remaining data (`inspect`, `dump`) and cut the journal off there \
+     (`truncate`)",
     path.display(),
     survivor_text(.survivor)
 )]
@@ -183,7 +183,7 @@ pub struct Damage {
     /// What is there.
     pub found: String,
     /// The file and offset of a later, intact frame. That frame was written after the missing data became
-    /// durable, which proves that the journal is damaged.
+    /// durable, so the data wasn't simply lost in a crash.
     pub survivor: Option<(PathBuf, u64)>,
 }
 

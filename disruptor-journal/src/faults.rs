@@ -1,6 +1,6 @@
 //! Faults for tests. Every step that touches the disk has a name, and can fail or kill the process.
 //!
-//! A child process reads its faults from the environment, so that they cover the first step, too:
+//! A child process reads its faults from the environment, so that they also apply to its very first step:
 //! - `JOURNAL_FAULTS=record:FILE` writes the name of each step to a file, one per line;
 //! - `JOURNAL_FAULTS=kill:STEP:n` kills the process with SIGKILL the nth time that it reaches the step.
 //!
@@ -27,7 +27,7 @@ enum Environment {
 struct Rule {
     directory: PathBuf,
     step: String,
-    /// How many times the step still succeeds.
+    /// The number of times that the step will still succeed before it fails.
     passes: u64,
     errno: i32,
 }
@@ -53,7 +53,7 @@ pub fn count() {
     *lock(&REACHED) = Some(HashMap::new());
 }
 
-/// How often each step was reached since [`count`].
+/// The number of times each step was reached since [`count`].
 #[must_use]
 pub fn counted() -> HashMap<String, u64> {
     lock(&REACHED).clone().unwrap_or_default()

@@ -45,7 +45,7 @@ pub struct Journal {
     failed: Option<String>,
     closed: bool,
     torn: Option<Torn>,
-    /// The segments found when the journal was opened, and the sequence that came next.
+    /// The segments that existed when the journal was opened, and the next sequence at that time.
     history: Vec<Surveyed>,
     opened: Sequence,
     pub(crate) resuming: Option<Resuming>,
@@ -81,7 +81,7 @@ impl Options {
     ///
     /// # Errors
     /// [`Error::Locked`] if another writer has it open. [`Error::Damaged`] if the files are damaged in a way
-    /// that no crash explains, in which case nothing is changed. [`Error::Io`] and others.
+    /// that a crash can't cause, in which case nothing is changed. [`Error::Io`] and others.
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Journal, Error> {
         recover(self, directory.as_ref())?.open()
     }
@@ -114,8 +114,8 @@ impl Journal {
         self.writer.shared().durable()
     }
 
-    /// Where a crash had torn the journal, if opening it found a torn tail. The truncated data was never
-    /// durable.
+    /// Returns the location of the torn tail (an incomplete last write), if one was found when the journal
+    /// was opened. The truncated data was never durable.
     #[must_use]
     pub fn torn(&self) -> Option<&Torn> {
         self.torn.as_ref()
@@ -136,8 +136,8 @@ impl Journal {
         Ok(Snapshots::of_writer(directory, self.journal, shared, self.writer.helper().handle()?))
     }
 
-    /// Prepares to replay the events from this sequence on into the pipeline that has this journal as its
-    /// first stage.
+    /// Prepares a replay that starts at this sequence. The events are replayed into the pipeline whose first
+    /// stage is this journal.
     ///
     /// The journal recognises the replayed events when they reach its stage, and doesn't write them again.
     /// New events are appended after the last replayed event. If the pipeline uses a shared ring, the ring
@@ -168,8 +168,8 @@ impl Journal {
     }
 
     /// Removes the events that have expired under [`Retention::Age`](crate::Retention::Age), even if nothing
-    /// is being written. Call it between batches, about ten times per retention period. As a stage, the
-    /// journal calls it on each timeout of its wait strategy.
+    /// is being written. Call it between batches, about ten times per retention period. When the journal runs
+    /// as a stage, it calls this method whenever its wait strategy times out.
     ///
     /// Retention removes only whole segments. This method therefore starts a new segment once the current
     /// segment has held events for a quarter of the retention period.
@@ -183,11 +183,12 @@ impl Journal {
         self.writer.expire(last_written).map_err(|error| self.fails(error))
     }
 
-    /// Appends an event. With `end_of_batch` the batch is written and synced once; it is then as durable as
-    /// the [`SyncPolicy`] promises. A large batch is written in chunks before it ends.
+    /// Appends an event. If `end_of_batch` is true, the batch is written and synced. When the call returns,
+    /// the batch is as durable as the [`SyncPolicy`] promises. A large batch is written in chunks before it
+    /// ends.
     ///
     /// This is for programs without a pipeline. In a pipeline whose batches may be rewound, use the journal
-    /// as a handler: it recognises redelivered events.
+    /// as a handler instead, because the handler recognises redelivered events.
     ///
     /// # Errors
     /// [`Error`]. After an error the batch isn't in the journal, and the journal rejects all further
@@ -231,7 +232,8 @@ impl Journal {
         self.writer.commit().map_err(|error| self.fails(error))
     }
 
-    /// Handles an event if the journal has failed, or if the event is already stored.
+    /// Handles the two cases in which an event isn't appended: the journal has failed, or the event is
+    /// already stored.
     #[cold]
     fn passes(
         &mut self,
@@ -256,8 +258,9 @@ impl Journal {
         self.failed.get_or_insert_with(|| error.to_string());
         self.writer.discard();
         if matches!(error, Error::Encode { .. } | Error::TooLarge { .. } | Error::EndMissed { .. }) {
-            // This is not a disk error, so removing the batch's written part should succeed. If it fails, the
-            // journal will contain some of the batch's events at the next start.
+            // This is not a disk error, so removing the part of the batch that is already written should
+            // succeed. If the removal fails, the journal will contain some of the batch's events at the next
+            // start.
             let _ = self.writer.take_back();
         }
         error
@@ -294,7 +297,8 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        // Callers have seen the error already. Without the closing mark, the next start recovers the journal.
+        // Callers have seen the error already. If the closing mark isn't written, the journal is recovered
+        // the next time it is opened.
         let _ = self.end();
     }
 }
@@ -408,7 +412,7 @@ fn full(surveyed: &Surveyed) -> SealedSegment {
     SealedSegment { id, size, end: surveyed.end, ended: written.unwrap_or(made).min(SystemTime::now()) }
 }
 
-/// Creates a directory and its missing parents, and syncs each entry before it creates the next.
+/// Creates a directory and its missing parents, and syncs each new directory entry before creating the next.
 fn make_directory(directory: &Path) -> Result<(), Error> {
     let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.exists();
     let missing: Vec<_> = directory.ancestors().take_while(is_missing).collect();
@@ -427,7 +431,7 @@ fn sync_parent(directory: &Path) -> Result<(), Error> {
     storage::sync_directory(&Directory::open(&directory.join(".."))?, "parent")
 }
 
-/// Removes what was never durable. Returns the segment that was prepared ahead, if there is one.
+/// Truncates the data that never became durable. Returns the preallocated next segment, if there is one.
 fn cut(survey: &Survey, directory: &Directory, factory: &SegmentFactory) -> Result<Option<Segment>, Error> {
     let last = survey.segments.last().expect("a survey has a segment");
     let keeps_first = survey.torn.as_ref().is_none_or(|torn| torn.segments == 0);

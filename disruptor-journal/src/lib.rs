@@ -1,5 +1,6 @@
-//! A durable journal for event pipelines. As the first stage, it passes on only events that will survive a
-//! power failure, so all downstream state can be rebuilt from it.
+//! A durable journal for event pipelines. As the first stage, it releases an event to downstream stages only
+//! once the event will survive a power failure. All downstream state can therefore be rebuilt from the
+//! journal.
 //!
 //! ```
 //! use disruptor_journal::{Journal, Options, Reader};
@@ -25,9 +26,9 @@
 //!
 //! # What is promised
 //! With [`SyncPolicy::Batch`], an event that a downstream stage has seen is on disk. After a crash of the
-//! process or the machine, the journal holds every such event exactly once and in order, possibly followed by
-//! events of the batch that was being written. Any other damage is reported as an error, and the files are
-//! left unchanged.
+//! process or the machine, the journal holds every such event exactly once and in order. They may be followed
+//! by events from the batch that was being written. Any other damage is reported as an error, and the files
+//! are left unchanged.
 //!
 //! | module | contents |
 //! |---|---|

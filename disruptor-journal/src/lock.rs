@@ -14,7 +14,7 @@ use crate::storage::Directory;
 #[derive(Debug)]
 pub(crate) struct WriterLock {
     file: File,
-    /// The process that took it. A forked copy of this value must not release it.
+    /// The process that took the lock. A forked child must not release the lock.
     process: u32,
 }
 

@@ -31,8 +31,8 @@ pub enum Check {
     /// Reads the whole journal, so that any damage is found before anything is written.
     #[default]
     All,
-    /// Reads the head of every segment, but the frames of only the last segments. It starts at a point before
-    /// which all data was durable. Use this for journals that are too large to read at each start. Damage in
+    /// Reads the head of every segment, but reads frames only in the last segments, starting where the data
+    /// may not have been durable. Use this for journals that are too large to read at each start. Damage in
     /// older segments is found only by `verify` or a replay.
     Tail,
 }
@@ -79,7 +79,8 @@ impl Options {
     /// The maximum `segment_size`: 1 GiB.
     pub const LARGEST_SEGMENT: u64 = 1 << 30;
 
-    /// The default: one sync for each batch, segments of up to 256 MiB, everything kept, everything checked.
+    /// Returns the default options: one sync per batch, segments of up to 256 MiB, unlimited retention, and a
+    /// full check on opening.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -92,9 +93,9 @@ impl Options {
         self
     }
 
-    /// The maximum size of a segment in bytes, which also limits the size of an event: a multiple of 4,096
-    /// from 16 KiB to 1 GiB; 256 MiB by default. The first segments of a journal are smaller. Existing
-    /// segments keep their size.
+    /// The maximum size of a segment in bytes, which also limits the size of an event. It must be a multiple
+    /// of 4,096, between 16 KiB and 1 GiB. The default is 256 MiB. The first segments of a journal are
+    /// smaller. Existing segments keep their size.
     #[must_use]
     pub fn segment_size(mut self, bytes: u64) -> Self {
         self.segment_size = bytes;
@@ -140,7 +141,7 @@ impl Options {
         self
     }
 
-    /// How many snapshots are kept, at least one; 2 by default.
+    /// The number of snapshots to keep. The minimum is 1, and the default is 2.
     #[must_use]
     pub fn snapshots_kept(mut self, snapshots: usize) -> Self {
         self.snapshots_kept = snapshots;
@@ -155,8 +156,8 @@ impl Options {
     }
 
     /// The size at which a frame ends and the batch continues in a new frame; 256 KiB by default. The batch
-    /// still has one sync. With [`SyncPolicy::Batch`], frames are written before the batch ends once they
-    /// total 1 MiB.
+    /// is still synced only once. With [`SyncPolicy::Batch`], frames are written before the batch ends once
+    /// they total 1 MiB.
     #[must_use]
     pub fn frame_size(mut self, bytes: usize) -> Self {
         self.frame_size = bytes;

@@ -19,12 +19,12 @@ pub enum Retention {
     /// the limit. This may remove events that no snapshot covers.
     Size(u64),
     /// Keeps the events that are younger than this age. This may remove events that no snapshot covers.
-    /// Unless new events keep filling segments, you must call
+    /// Retention normally runs when a segment fills up. If few events arrive, you must call
     /// [`Journal::apply_retention`](crate::Journal::apply_retention).
     Age(Duration),
 }
 
-/// A full segment, which takes no more frames.
+/// A full segment, to which no more frames are written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SealedSegment {
     pub(crate) id: u64,
@@ -41,7 +41,7 @@ pub(crate) struct Expiry {
     age: Duration,
     /// The segment's events at the last check.
     events: Range<Sequence>,
-    /// When the first and the last of them were noticed.
+    /// When the first and the last of these events were first seen.
     noticed: (SystemTime, SystemTime),
 }
 

@@ -9,12 +9,12 @@ use crate::error::Error;
 use crate::format::progress::ProgressFile;
 use crate::recover::Index;
 
-/// How far the journal is written and durable, and the helper's error, if any.
+/// The journal's written and durable positions, and the helper thread's error, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// Everything below is written, so a crash of the process alone doesn't lose it.
+    /// All events below this sequence are written, so they survive a process crash.
     written: AtomicI64,
-    /// Everything below is on the disk.
+    /// All events below this sequence are on disk.
     durable: AtomicI64,
     failed: AtomicBool,
     failure: Mutex<Option<Error>>,
@@ -77,7 +77,7 @@ impl Shared {
 
     /// Makes retention keep everything from this sequence on.
     pub(crate) fn keep_from(&self, sequence: Sequence) {
-        // Relaxed: retention reads the number alone, once for each segment.
+        // Relaxed: the number guards no other data, and retention reads it once per segment.
         self.kept_from.store(sequence, Ordering::Relaxed);
     }
 

@@ -24,7 +24,7 @@ pub struct Snapshots {
 /// A state, and the events that it was built from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The state covers all events below this sequence: a replay continues with it.
+    /// The state covers all events below this sequence. A replay resumes at this sequence.
     pub sequence: Sequence,
     /// The state, as it was encoded.
     pub state: Vec<u8>,

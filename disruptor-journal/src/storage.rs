@@ -20,7 +20,7 @@ use crate::error::Error;
 #[cfg(feature = "faults")]
 use disruptor_crash::disk;
 
-/// Makes a change on disk, relative to the open directory. Under a crash harness it goes through the
+/// Makes a change on disk, relative to the open directory. Under a crash harness the change goes through the
 /// harness's log, which identifies files by their paths.
 macro_rules! change {
     ($logged:expr, $held:expr) => {{
@@ -54,7 +54,7 @@ pub(crate) fn write_at(
     write_to(file, None, path, what, bytes, offset)
 }
 
-/// Like `write_at`, but with direct writes where possible. `direct` is the same file.
+/// Like `write_at`, but with direct writes where possible. `direct` is a second handle to the same file.
 #[inline]
 pub(crate) fn write_to(
     file: &File,
@@ -70,7 +70,7 @@ pub(crate) fn write_to(
         {
             crate::faults::writes(file, path, offset, bytes.len(), direct.is_some());
             if crate::faults::is_armed(path, what, "write.half") {
-                // Write half of the bytes, wherever that falls within a frame.
+                // Write half of the bytes, even if that ends in the middle of a frame.
                 file.write_all_at(&bytes[..bytes.len() / 2], offset)?;
             }
             crate::faults::reached(path, what, "write.half")?;
@@ -133,7 +133,7 @@ pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
     let _ = sync(file, path, "doubtful");
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
-        // Only groups that are entirely within the range are evicted.
+        // Only page groups (folios) that are entirely within the range are evicted.
         let group = largest_group();
         let (from, end) = (range.start / group * group, range.end.next_multiple_of(group));
         // If the hint is rejected, the pages stay cached, as they do on systems without such a hint.
@@ -145,7 +145,7 @@ pub(crate) fn drop_from_memory(file: &File, path: &Path, range: Range<u64>) {
     let _ = (file, path, range);
 }
 
-/// Returns an error if the file was removed from its directory, since its events are lost.
+/// Returns an error if the file was removed from its directory, because its events are then lost.
 #[inline]
 pub(crate) fn is_linked(file: &File, path: &Path) -> Result<(), Error> {
     match count_links(file) {
@@ -226,7 +226,7 @@ pub(crate) fn open_to_read(path: &Entry) -> Result<File, Error> {
     path.open(OFlags::RDONLY).map_err(Error::io("open", path))
 }
 
-/// The step at which an event has been added to the batch.
+/// The fault injection point after an event has been added to the batch.
 #[inline(always)]
 pub(crate) fn claimed(path: &Path) -> Result<(), Error> {
     let claimed = || -> io::Result<()> {
@@ -236,7 +236,7 @@ pub(crate) fn claimed(path: &Path) -> Result<(), Error> {
     claimed().map_err(Error::io("write", path))
 }
 
-/// The step at which the writer moves on to another segment.
+/// The fault injection point at which the writer rolls to another segment.
 pub(crate) fn changed(path: &Path) -> Result<(), Error> {
     let changed = || -> io::Result<()> {
         point!(path, "segment", "changed");

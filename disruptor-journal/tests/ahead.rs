@@ -1,5 +1,5 @@
-//! Batches that are written in pieces before they end. These tests use a disk, with direct I/O if the file
-//! system allows it.
+//! Batches that are written in pieces before they end. These tests use a real disk, with direct I/O if the
+//! file system allows it.
 
 mod common;
 

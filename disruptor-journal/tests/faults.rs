@@ -75,7 +75,7 @@ fn fail_a_sync(directory: &Path, sync: SyncPolicy) {
     journal.close().expect("closed");
     let mut journal = small().sync(sync).open(directory).expect("opened");
     faults::fail(directory, "frame.sync.before", 0, EIO);
-    // Without a sync for each batch, the journal needs several segments before its first sync.
+    // If batches aren't synced individually, the test must fill several segments to trigger the first sync.
     for batch in 3..if sync == SyncPolicy::Batch { 4 } else { 80 } {
         if append(&mut journal, batch * 10..(batch + 1) * 10).is_err() {
             break;

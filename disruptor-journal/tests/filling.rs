@@ -29,7 +29,7 @@ fn filling_a_segment_does_not_overwrite_events() {
     }
 }
 
-/// Turns the zeroes of a file into holes, as if the journal had ended before it filled the file.
+/// Turns the zeroes of a file into holes, as if the writer had exited before it finished zeroing the file.
 fn make_sparse(path: &Path) {
     let bytes = fs::read(path).expect("there");
     let file = File::create(path).expect("emptied");

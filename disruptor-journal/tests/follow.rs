@@ -1,4 +1,4 @@
-//! Following a journal at its live end, from the same process and from another one.
+//! Tests following a live journal, from the same process and from another process.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! A file system that is really full.
+//! Tests with a real file system that runs out of space.
 
 mod common;
 

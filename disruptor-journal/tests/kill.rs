@@ -69,7 +69,7 @@ fn child() {
         if round < 2 {
             journal.close().expect("closed");
         } else {
-            // Leaves out the closing mark, as if the process had died.
+            // Skips the closing mark, as if the process had died.
             std::mem::forget(journal);
         }
     }
@@ -117,7 +117,7 @@ fn run(directory: &Path, faults: &str) -> ChildRun {
     ChildRun { durable, cutting, signal: status.signal(), code: status.code() }
 }
 
-/// Returns the steps of a run, with how often each was reached.
+/// Returns the steps of a run, with the number of times that each step was reached.
 fn record_steps() -> BTreeMap<String, u64> {
     let scratch = common::scratch();
     let record = scratch.path().join("record");
@@ -190,10 +190,11 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
             let directory = scratch.path().join("day");
             let ran = run(&directory, &format!("kill:{step}:{pass}"));
             let what = format!("{step}, pass {pass} of {count}");
-            // How often the background thread reaches a step depends on timing, so this run may not reach the
-            // last occurrences.
+            // The number of times that the background thread reaches a step depends on timing, so this run
+            // may not reach the last occurrences.
             if ran.signal.is_none() && pass > 1 {
-                // Readers perform this sync every time a waiting child polls, so any count is valid.
+                // This sync happens each time the waiting child polls the journal, so the number of
+                // occurrences varies.
                 missed += u64::from(!step.starts_with("doubtful."));
                 continue;
             }
@@ -241,7 +242,8 @@ fn check(directory: &Path, ran: &ChildRun, what: &str) {
     }
 }
 
-/// Checks that an interrupted truncation either took effect or didn't, and that it can be repeated.
+/// Checks that an interrupted truncation took effect either completely or not at all, and that it can be
+/// repeated.
 fn check_cut(copied: &Path, to: Sequence, what: &str) {
     if disruptor_journal::tools::list(copied, |_| {}).is_err() {
         // The child was killed while it made the copy.

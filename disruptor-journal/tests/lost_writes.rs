@@ -33,10 +33,11 @@ const KINDS: [(&str, &str, &str); 4] = [
     ("compressed btrfs", "mkfs.btrfs -q -K -m single", "compress-force=zstd"),
 ];
 
-/// The variable that gives this test's child the journal's directory and the number of the policy.
+/// The environment variable that passes the journal's directory and the index of the policy to the child
+/// process.
 const CHILD: &str = "LOST_WRITES_CHILD";
 
-/// What opens the journal after the failure.
+/// Who opens the journal first after the failure.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Opener {
     Reader,
@@ -194,7 +195,7 @@ fn check(
     let mut disk = Disk::new(scratch.path(), make, options);
     let directory = disk.directory();
     let mut journal = open(&directory, sync).expect("opened");
-    // The first event fills a segment. The disk therefore fails in the next segment, which also has the
+    // The first event fills a segment. The failing write is therefore in the next segment, which also has the
     // maximum size.
     (0..2).for_each(|sequence| journal.append(&event(sequence), true).expect("there is room"));
     // New segments are filled with zeroes, and the disk won't have space for that.

@@ -57,7 +57,7 @@ mod membarrier {
     /// first [`heavy_fence`] returns, and cleared if the kernel rejects the call.
     static KERNEL_FENCES: AtomicBool = AtomicBool::new(false);
 
-    /// Whether the kernel accepted the registration and later rejected a fence.
+    /// Whether the kernel accepted the registration and later rejected a `membarrier` call.
     static REFUSED: AtomicBool = AtomicBool::new(false);
 
     /// Whether the kernel supports `membarrier`. Queried once.
@@ -82,7 +82,7 @@ mod membarrier {
     pub(crate) fn register_between_processes() {
         register();
         if !call(libc::MEMBARRIER_CMD_REGISTER_GLOBAL_EXPEDITED) {
-            // Publishers of this process fence for themselves. Relaxed: as in `REGISTERED`.
+            // Publishers in this process must execute their own fences. Relaxed: as in `REGISTERED`.
             KERNEL_FENCES.store(false, Ordering::Relaxed);
         }
         // Relaxed: the threads that wait for other processes start later.

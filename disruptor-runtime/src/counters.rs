@@ -53,7 +53,7 @@ impl Counters {
         add(&self.parks, 1);
     }
 
-    /// Counts a rest: a short delay after a small batch.
+    /// Counts a short pause after a small batch.
     pub(crate) fn rest(&self) {
         add(&self.rests, 1);
     }
@@ -103,7 +103,7 @@ impl Counters {
 /// Returns the class of a size: the exponent of the smallest power of two that is at least `size`.
 #[inline(always)]
 fn class(size: usize) -> usize {
-    // An odd number is never 0, so x86 can find its highest bit with a single instruction.
+    // The `| 1` guarantees a nonzero value, so x86 can find its highest bit with a single instruction.
     ((((size as u64) << 1).wrapping_sub(1) | 1).ilog2() as usize).min(SIZES - 1)
 }
 
@@ -117,18 +117,19 @@ pub struct StageCounters {
     pub events: u64,
     /// The number of finished batches.
     pub batches: u64,
-    /// How often the stage found no events and began to wait.
+    /// The number of times the stage found no events and began to wait.
     pub waits: u64,
     /// The number of empty polls during the stage's finished waits.
     pub looks: u64,
-    /// How often the stage parked.
+    /// The number of times the stage parked.
     pub parks: u64,
-    /// How often the stage paused briefly after a small batch. A stage pauses either because pauses speed up
-    /// a dense stream, or to test whether they do. See [`Wait::gathers`](crate::wait::Wait::gathers).
+    /// The number of times the stage paused briefly after a small batch. A stage pauses either because pauses
+    /// speed up a dense stream, or to test whether they do. See
+    /// [`Wait::gathers`](crate::wait::Wait::gathers).
     pub rests: u64,
     /// How many errors the handler returned. Panics aren't counted.
     pub faults: u64,
-    /// How often the stage retried a batch.
+    /// The number of times the stage retried a batch.
     pub retries: u64,
     /// How many events the stage skipped because its handler failed on them. Downstream stages still see
     /// them.

@@ -32,7 +32,7 @@ pub(crate) enum Why {
     NoSequence,
     /// The `Running` was dropped.
     HandleDropped,
-    /// The pipeline was told to drain.
+    /// A drain was requested.
     Drained,
     Halted,
 }
@@ -266,8 +266,8 @@ pub struct TooLarge {
 /// A stage or a poller failed because its own thread published into the full ring. That thread would have to
 /// free a slot itself, so it would wait forever.
 ///
-/// This error is the [`Cause::Error`] of the [`Failure`]; get it with `downcast_ref::<OwnRing>()`. To avoid
-/// it, use [`try_publish`](crate::Producer::try_publish) on that thread, or send the events to a second
+/// This error is the [`Cause::Error`] of the [`Failure`]; retrieve it with `downcast_ref::<OwnRing>()`. To
+/// avoid it, use [`try_publish`](crate::Producer::try_publish) on that thread, or send the events to a second
 /// pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
@@ -297,7 +297,8 @@ pub enum SpawnError {
         /// The cores of this machine.
         cores: Vec<usize>,
     },
-    /// The `cores` setting lists too few cores. Each thread without its own `core` setting needs one.
+    /// The `cores` setting lists too few cores. It must list one core for each thread that has no `core`
+    /// setting.
     #[error(
         "`cores` is [{}], but {threads} threads need a core each: name more cores, or fuse stages (`a + b`)",
         list(.cores)

@@ -43,7 +43,7 @@ impl Failure {
         Self::on_thread(stage, sequence, thread, cause)
     }
 
-    /// Creates the failure of a stage that ran on this thread, which may be another process's.
+    /// Creates the failure of a stage that ran on the named thread. The thread may belong to another process.
     pub(crate) fn on_thread(stage: &'static str, sequence: Sequence, thread: String, cause: Cause) -> Self {
         Self(Arc::new(Parts { stage, sequence, thread, cause }))
     }
@@ -162,7 +162,7 @@ pub struct Fault<'a> {
     pub sequence: Sequence,
     /// The error that the handler returned.
     pub error: &'a (dyn Error + Send + Sync + 'static),
-    /// How many times in a row the handler has failed on this event, this time included.
+    /// How many times in a row the handler has failed on this event, including this failure.
     pub tries: u32,
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::failure::BoxError;
 
-/// Wraps an error so that it stops the pipeline, whatever the stage's `on_error` says.
+/// Wraps an error so that it stops the pipeline, regardless of the stage's `on_error` policy.
 ///
 /// Use it in handlers whose errors must not be skipped. A journal whose disk has failed, for example, must
 /// not pass on events that it hasn't stored. [`Failure::cause`](crate::Failure::cause) returns the inner

@@ -1,7 +1,8 @@
-//! Names the missing feature in the compiler's error if a method needs one.
+//! Makes the compiler's error name the missing Cargo feature when a feature-gated method is called.
 
 /// No type implements this trait. When the `async` feature is off, the async methods are declared in `impl`
-/// blocks that require this trait. The compiler's error then names the missing feature.
+/// blocks that require this trait. If such a method is called, the compiler's error names the missing
+/// feature.
 ///
 /// The bound is on the `impl` blocks instead of the methods, so that the compiler still finds a user's method
 /// with the same name.

@@ -104,8 +104,8 @@ pub use stage::{
 
 /// Publishes events to a pipeline: see [`producers::Producer`], which has all methods.
 ///
-/// `M` is the pipeline's memory, `G` the barrier that holds the producer back, `W` how the producer waits for
-/// it, and `F` how the first stages wait.
+/// `M` is the pipeline's memory, and `G` is the barrier that gates the producer. `W` is the producer's wait
+/// strategy, and `F` lists the wait strategies of the first stages.
 pub type Producer<M, G, W, F> = producers::Producer<(M, G, W, F)>;
 
 /// The future of [`publish_async`](producers::Producer::publish_async).
@@ -116,7 +116,7 @@ pub type Publishing<'p, M, G, W, F, X> = producers::Publishing<'p, (M, G, W, F),
 #[cfg(feature = "async")]
 pub type PublishingBatch<'p, M, G, W, F, X> = producers::PublishingBatch<'p, (M, G, W, F), X>;
 
-/// Producers and their futures, with all types of a pipeline in one parameter.
+/// Producers and their futures. A single type parameter bundles all the types of a pipeline.
 pub mod producers {
     pub use crate::producer::{Producer, ProducerTypes};
     #[cfg(feature = "async")]
@@ -125,16 +125,16 @@ pub mod producers {
 
 /// The position of an event in the stream. The first event has sequence 0.
 ///
-/// Sequences never wrap. Their 60 bits last 36 years at one event per nanosecond; a claim beyond them fails
-/// with [`Closed`].
+/// Sequences never wrap. They have 60 bits, enough for 36 years at one event per nanosecond. A claim beyond
+/// the last sequence fails with [`Closed`].
 pub type Sequence = i64;
 
 /// Called by the code that the macro generates. Not for direct use: the macro's checks uphold the
 /// preconditions of these functions.
 #[doc(hidden)]
 pub mod __private {
-    // The items of the standard library that the macro's code uses. It takes them from here, because the
-    // user's scope may have other items with these names.
+    // The items of the standard library that the macro's code uses. The generated code imports them from this
+    // module, because the user's scope may have other items with these names.
     pub use std::clone::Clone;
     pub use std::default::Default;
     pub use std::hash::Hash;

@@ -28,7 +28,7 @@ enum Words {
 }
 
 impl Marks {
-    /// Creates the marks of a stage whose events other processes read, too.
+    /// Creates the marks of a stage that shares its marks with other processes.
     ///
     /// # Safety
     /// `words` lives as long as the marks.
@@ -47,7 +47,8 @@ impl Marks {
         self.0.get().is_some()
     }
 
-    /// The number of consecutive events that have distinct bits. This is the ring size, but at least 64.
+    /// The number of consecutive events that can be marked before a bit is reused. This is the ring size, but
+    /// at least 64.
     pub(crate) fn span(&self) -> i64 {
         (self.words().len() * BITS) as i64
     }
@@ -77,7 +78,7 @@ impl Marks {
         }
     }
 
-    /// Clears all marks, while no stage uses them.
+    /// Clears all marks. No stage may be using them during the call.
     pub(crate) fn clear(&self) {
         self.words().iter().for_each(|word| word.store(0, Ordering::Relaxed));
     }

@@ -100,7 +100,7 @@ impl Present {
         true
     }
 
-    /// Wakes the waiting threads of all processes. A process may have died before it could wake them.
+    /// Wakes the waiting threads of all processes. A process may have died before it could send its wake-ups.
     pub fn wake_all(&self) {
         self.0.signals(&mut |signal| signal.wake_anyway());
     }

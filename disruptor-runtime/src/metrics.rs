@@ -68,7 +68,7 @@ impl Metrics {
         forgotten.is_some()
     }
 
-    /// Returns the current state of each pipeline, under the name given here.
+    /// Returns the current state of each pipeline, together with the name under which it was added.
     fn snapshots(&self) -> Vec<Snapshot> {
         let watched = lock(&self.watched).clone();
         let snapshot = |(name, monitor): (String, Monitor)| Snapshot { pipeline: name, ..monitor.snapshot() };
@@ -133,7 +133,7 @@ fn gauge(count: usize) -> i64 {
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let pipelines = self.snapshots();
-        // Encoding a name without any value is invalid.
+        // A metric without any samples is invalid, so encode nothing.
         if pipelines.is_empty() {
             return Ok(());
         }

@@ -84,7 +84,7 @@ impl Monitor {
 
     /// Returns the progress of each stage, and the words of its workers.
     fn progress(&self) -> Vec<(Progress, Vec<usize>)> {
-        // Reads the cursors before the number of published events, so that no backlog is below zero.
+        // Reads the cursors before the number of published events, so that a backlog is never negative.
         let rows = self.memory.control().stage_list.rows();
         let mut stages: Vec<_> = (rows.into_iter())
             .map(|row| {
@@ -195,7 +195,7 @@ pub(crate) struct Position {
     pub(crate) cursor: Sequence,
     skipped: u64,
     pub(crate) ended: bool,
-    /// True if this was a poller that was dropped and holds nobody back.
+    /// True if this was a poller that was dropped and no longer gates any stage or producer.
     pub(crate) released: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Shared metadata that the processes of a pipeline record next to its memory: how many events were dropped,
 //! how the producer and each stage run, and which cores were chosen for them.
 //!
-//! The notes consist of the drop count, the producer's role, and a role and a core for each progress word.
-//! Zero means that nothing is recorded. A process records roles and cores only while no other process has the
-//! segment open, so these operations need no memory ordering.
+//! The notes contain the drop count and the producer's role. They also contain a role and a core for each
+//! progress word. Zero means that nothing is recorded. A process records roles and cores only while no other
+//! process has the segment open, so these operations need no memory ordering.
 
 use std::fmt;
 

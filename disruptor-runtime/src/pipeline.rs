@@ -121,14 +121,14 @@ where
     /// Chooses cores for the stages' threads and pins them. Stages with a `core` option keep that core.
     ///
     /// This method picks isolated cores first, then one hardware thread of each physical core. It prefers
-    /// cores near the calling thread. The calling thread's core stays free, so that this thread can use it
-    /// for publishing.
+    /// cores near the calling thread. The calling thread's core stays free, so that the calling thread can
+    /// publish from that core.
     ///
     /// The candidates are the isolated cores and the cores in the calling thread's affinity mask. If the
     /// calling thread is pinned to a single core, all cores of the container or cgroup are candidates.
     ///
-    /// This never fails. If there are too few cores, or the OS refuses one, some threads stay unpinned, and
-    /// the [plan](Running::plan) contains a warning.
+    /// This never fails. If there are too few cores, or the OS refuses to pin a thread, some threads stay
+    /// unpinned, and the [plan](Running::plan) contains a warning.
     ///
     /// The same as the setting `cores: auto`.
     pub fn auto_cores(mut self) -> Self {
@@ -138,10 +138,11 @@ where
 
     /// Gives the stages' threads a real-time priority from 1 to 99 (Linux, `SCHED_FIFO`). While these threads
     /// are runnable, they preempt all normal threads and all real-time threads with a lower priority. If the
-    /// OS refuses, the threads keep their normal priority, and the [plan](Running::plan) contains a warning.
+    /// OS denies the priority, the threads keep their normal priority, and the [plan](Running::plan) contains
+    /// a warning.
     ///
-    /// Such a thread can starve other threads on its core if its wait strategy never sleeps. Pin it to a core
-    /// that no other thread needs.
+    /// A real-time thread can starve other threads on its core if its wait strategy never sleeps. Pin it to a
+    /// core that no other thread needs.
     ///
     /// The same as the setting `priority`.
     pub fn priority(mut self, priority: u8) -> Self {
@@ -150,7 +151,7 @@ where
     }
 
     /// Requests huge pages for the ring if `wanted` is true (Linux). They reduce TLB misses in rings of many
-    /// megabytes. If the OS has too few, the [plan](Running::plan) contains a warning.
+    /// megabytes. If the OS has too few huge pages, the [plan](Running::plan) contains a warning.
     ///
     /// The same as the setting `huge_pages`.
     pub fn huge_pages(mut self, wanted: bool) -> Self {
@@ -158,8 +159,8 @@ where
         self
     }
 
-    /// Sets the stack size of the stages' threads, in bytes; at least 64 KiB. Use it for handlers with large
-    /// local values or deep recursion. The default is that of the standard library: 2 MiB, or
+    /// Sets the stack size of the stages' threads, in bytes. The minimum is 64 KiB. Use it for handlers with
+    /// large local values or deep recursion. The default is that of the standard library: 2 MiB, or
     /// `RUST_MIN_STACK`.
     ///
     /// The same as the setting `stack_size`.
@@ -197,8 +198,8 @@ where
     /// This allocates and fills the ring; publishing allocates nothing. When it returns, all threads are
     /// running and pinned.
     ///
-    /// Handlers own the values that they use. A `move` closure that increments a counter updates its own
-    /// copy, so the caller doesn't see the result. Instead, keep the counter in a field of a
+    /// With `spawn`, handlers must own the values that they use. A `move` closure that increments a counter
+    /// updates its own copy, so the caller doesn't see the result. Instead, keep the counter in a field of a
     /// [`Handler`](crate::Handler), and get the handler back from [`join`](Running::join). Or start the
     /// pipeline with [`run`](Self::run), so that the closure can borrow the counter.
     ///
@@ -294,7 +295,7 @@ where
     ) -> Result<(R, S::Handlers), RunError> {
         let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare()?;
         let fed = thread::scope(|scope| {
-            // Closes the pipeline on every exit from the scope, so that the stages end. `feed` may have
+            // Closes the pipeline on every exit from the scope, so that the stages end even if `feed` has
             // leaked a clone of the producer.
             let close = CloseOnDrop(&*memory);
             start(&*memory, tasks, plan, &mut |thread, body| thread.spawn_scoped(scope, body).map(drop))?;

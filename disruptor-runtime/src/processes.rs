@@ -17,8 +17,9 @@ pub use crate::sync::Futex;
 use crate::sync::{AtomicI64, Ordering};
 pub use crate::tap::{Copies, Held, TapReader, TapWords, TapWriter};
 
-/// Returns true if memory with this layout has room for this many stages' words, as this version of the crate
-/// lays them out. Call this before you read a file that another program may have written.
+/// Returns true if memory with this layout is large enough for the words of this many stages, in the format
+/// that this version of the crate uses. Call this before you read a file that another program may have
+/// written.
 #[must_use]
 pub fn has_stages(layout: &Layout, words: usize) -> bool {
     let end = words.checked_mul(size_of::<StageWords>()).and_then(|bytes| bytes.checked_add(layout.stages));
@@ -66,7 +67,7 @@ pub unsafe fn end_claims<P: Publication>(shared: *mut u8, layout: &Layout, words
     }
 }
 
-/// The information about a pipeline in a segment that is available to a program that runs none of its stages.
+/// What a program can find out about a pipeline in a segment without running any of its stages.
 #[derive(Debug)]
 pub struct Outline {
     /// The pipeline's name.
@@ -106,7 +107,7 @@ pub unsafe fn snapshot(shared: *const u8, layout: &Layout, outline: Outline) -> 
         let position = Position::of(&words);
         rows.push((stage, position, Position::counters(&words)));
     }
-    // SAFETY: as above. Read after the cursors, so that no backlog is below zero.
+    // SAFETY: as above. Read after the cursors, so that a backlog is never negative.
     let head = unsafe { &*shared.cast::<AtomicI64>() };
     let head = head.load(Ordering::Acquire);
     let published = progress::count(head);

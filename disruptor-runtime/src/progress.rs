@@ -2,7 +2,7 @@
 //!
 //! A stage's word holds the next sequence that the stage will handle, so all lower sequences are done. A
 //! single load tells a reader whether there are events, whether the stream has ended, and whether the reader
-//! must stop. The hot path reads no other flag. The count has 60 bits, which last 36 years at one event per
+//! must stop. The hot path reads no other flag. The count has 60 bits, enough for 36 years at one event per
 //! nanosecond.
 
 use crate::Sequence;
@@ -18,9 +18,9 @@ pub(crate) const FLAGS: i64 = HOLES;
 
 const COUNT: i64 = FLAGS - 1;
 
-/// No claim may extend beyond this sequence. Refused claims are also counted until they are rolled back. The
-/// gap between this value and the flag bits has room for a thousand claims, each as large as the largest
-/// ring.
+/// No claim may extend beyond this sequence. Refused claims increase the claim counter until they are rolled
+/// back. The gap between this value and the flag bits has room for a thousand claims, each as large as the
+/// largest ring.
 pub(crate) const LAST: i64 = FLAGS - (1 << 50);
 
 /// The count in a word.

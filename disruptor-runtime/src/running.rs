@@ -18,7 +18,7 @@ use crate::sync::{Arc, Mutex, PoisonError, thread};
 /// How long a join waits for idle producers before it reports a warning.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// While a `Running` is being dropped, how often it checks that the stages it waits for still have a live
+/// How often the destructor of `Running` checks that the stages that it is waiting for still have a live
 /// process.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -99,18 +99,18 @@ impl<H> Running<H> {
     /// once, and the pipeline keeps running.
     ///
     /// # Errors
-    /// The first failure of a stage. All threads have ended by then.
+    /// The first failure of a stage. All threads have ended when the error is returned.
     ///
     /// # Panics
-    /// If a stage of this pipeline calls it, because the stage would wait for itself. A stage may drop the
-    /// `Running` instead; on a stage's thread, the drop doesn't wait.
+    /// If called from a stage of this pipeline, because the stage would wait for itself. A stage may drop the
+    /// `Running` instead, because the drop doesn't wait when it runs on a stage's thread.
     pub fn join(self) -> Result<H, Failure> {
         let (handlers, ended) = self.finish();
         ended.map(|()| handlers)
     }
 
-    /// Like [`join`](Self::join), but returns the handlers even if a stage has failed. They are in the state
-    /// in which the failure left them.
+    /// Like [`join`](Self::join), but returns the handlers even if a stage has failed. The handlers keep the
+    /// state that they had at the time of the failure.
     ///
     /// # Panics
     /// Like [`join`](Self::join).
@@ -223,7 +223,8 @@ impl<H> Running<H> {
             || self.memory.control().is_added_thread()
     }
 
-    /// Waits until all stage threads have exited. Warns once if only idle producers keep them running.
+    /// Waits until all stage threads have exited. Warns once if the threads are only waiting for idle
+    /// producers.
     fn wait_for_end(&self) {
         let (memory, control) = (&self.memory, self.memory.control());
         if self.may_be_idle {
@@ -355,7 +356,7 @@ impl<H> fmt::Debug for JoinError<H> {
 impl<H> std::error::Error for JoinError<H> {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            // The message is the failure's message, so the source is also the failure's source.
+            // This error displays the failure's message, so it also returns the failure's source.
             Self::Failed(failure) => std::error::Error::source(failure),
             Self::Overdue(_) => None,
         }

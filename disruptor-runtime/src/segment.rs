@@ -23,7 +23,7 @@ pub struct Layout {
     pub ring: usize,
     /// The size of a slot.
     pub event_bytes: usize,
-    /// The number of words with marks that each stage has outside of this memory.
+    /// The number of words that hold each stage's marks. These words are stored outside of this memory.
     pub mark_words: usize,
 }
 
@@ -41,7 +41,7 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
         0
     }
 
-    /// Claims the poller with this word for this process. Returns false if another process has it.
+    /// Claims the poller with this word for this process. Returns false if another process owns the poller.
     fn take_poller(&self, word: usize) -> bool;
 
     /// Replaces these pages with the segment's pages.
@@ -59,8 +59,8 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     /// Returns the marks of all stages, [`Layout::mark_words`] for each.
     fn marks(&self) -> *const AtomicU64;
 
-    /// Returns the words for [`Notes`](crate::processes::Notes), which are zero in a new segment. An old
-    /// segment may have none.
+    /// Returns the words for [`Notes`](crate::processes::Notes), which are zero in a new segment. A segment
+    /// from an older version may have no such words.
     fn notes(&self) -> &[Tally];
 
     /// Notifies the other processes.
@@ -84,7 +84,7 @@ pub enum News<'a> {
     Failed(&'a Failure),
     /// A stage has ended.
     StageEnded,
-    /// A word that tasks of other processes may be waiting for has advanced.
+    /// A progress word has advanced, and tasks in other processes may be waiting for it.
     Tasks,
 }
 

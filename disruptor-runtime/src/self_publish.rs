@@ -45,12 +45,12 @@ impl Drop for OwnThread<'_> {
 /// Records that this stage runs on the thread with this mark.
 #[inline]
 pub(crate) fn mark_stage(stage: &StageWords, mark: usize) {
-    // Relaxed: only the thread itself recognises its mark.
+    // Relaxed: a mark matters only to the thread that stored it.
     stage.cold.thread.store(mark, Ordering::Relaxed);
 }
 
-/// Records that the thread with this mark created this poller, or was the last to drive it, and that the
-/// poller is currently idle.
+/// Records that this poller is idle, and that the thread with this mark created it or was the last to poll
+/// it.
 #[inline]
 pub(crate) fn mark_driver(stage: &StageWords, mark: usize) {
     // Marks count from 1, so the complement of a mark is never another thread's mark.
@@ -63,8 +63,9 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
     memory.stages().iter().any(|stage| stage.cold.thread.load(Ordering::Relaxed) == mark)
 }
 
-/// Fails the pipeline and returns true if the calling thread would wait for itself. This is the case if the
-/// thread needs every stage to pass `must_pass`, but runs a stage that hasn't handled that event.
+/// Fails the pipeline and returns true if the calling thread would wait for itself. That happens if the
+/// thread must wait for all stages to pass `must_pass`, but itself runs a stage that hasn't handled that
+/// event.
 ///
 /// This check rules out deadlocks. Consider the stage thread with the lowest pending claim. It waits only for
 /// stages that aren't waiting for room themselves, because the claim of any such stage would have been
@@ -74,16 +75,16 @@ pub(crate) fn refuses<M: Memory>(memory: &M, must_pass: i64) -> bool {
     fails(memory, held_back_by(memory, thread_mark(), must_pass))
 }
 
-/// How long a producer waits for a poller that the producer's own thread drove last. The producer can't fail
-/// immediately, because the poller may have been moved to another thread that hasn't used it yet.
+/// How long a producer waits for a poller that was last polled by the producer's own thread. The producer
+/// can't fail immediately, because the poller may have been moved to another thread that hasn't used it yet.
 const POLLER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Like `POLLER_TIMEOUT`, for a poller that hasn't handled any event yet. The thread that will drive it may
 /// still be starting.
 const POLLER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A timeout for a producer that waits for room while its own thread may be driving the poller that keeps the
-/// ring full.
+/// Limits how long a producer waits for room if the ring is full because of a poller that the producer's own
+/// thread may be driving.
 #[derive(Clone, Copy)]
 pub(crate) struct PollerTimeout(Option<(Instant, Duration)>);
 

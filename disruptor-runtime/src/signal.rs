@@ -1,4 +1,4 @@
-//! Wake-ups for threads and tasks that block. Every word that they can wait for has a signal.
+//! Wake-ups for threads and tasks that block. Each progress word has a signal at which they wait.
 //!
 //! A signal has two parts. Publishers read only [`Waiting`], which several processes may share. [`Parking`]
 //! belongs to one process.
@@ -26,7 +26,7 @@ struct Wakers;
 /// How long a dozing thread allows for publications to become visible.
 const SETTLING_DELAY: Duration = Duration::from_micros(50);
 
-/// Whether anybody waits at a signal.
+/// Records whether any thread or task is waiting at a signal.
 #[repr(C)]
 #[derive(Debug, Default)]
 pub struct Waiting {
@@ -41,7 +41,7 @@ pub struct Waiting {
 /// The threads and tasks of this process that wait at a signal.
 #[derive(Debug, Default)]
 pub(crate) struct Parking {
-    /// How often the waiters were woken. Changes only under the lock.
+    /// The number of times the waiters were woken. Changes only under the lock.
     wakes: AtomicU64,
     wakers: Mutex<Wakers>,
     moved: Condvar,
@@ -78,7 +78,7 @@ impl Waiting {
 }
 
 impl Parking {
-    /// Creates the local part of a signal in this segment, or of one that no other process shares.
+    /// Creates the process-local part of a signal. `segment` is `None` if no other process shares the signal.
     pub(crate) fn new(segment: Option<Arc<dyn Segment>>) -> Self {
         Self { segment, ..Self::default() }
     }
@@ -202,7 +202,7 @@ impl<'a> Signal<'a> {
         }
         let is_woken = parking.wakes.load(Ordering::Relaxed) != wakes;
         if !is_woken && !ready() {
-            // Either result will do: the data is consistent even if the lock is poisoned.
+            // Ignore poisoning, because the data is consistent even if the lock is poisoned.
             guard = match limit {
                 Some(limit) => {
                     parking.moved.wait_timeout(guard, limit).unwrap_or_else(PoisonError::into_inner).0
@@ -233,8 +233,7 @@ mod tests {
         }
     }
 
-    /// A thread that advances the word ten thousand times while the waiter is waking up sends only one
-    /// wake-up.
+    /// The word advances ten thousand times while the waiter is waking up, but only one wake-up must be sent.
     #[test]
     fn woken_waiter_is_not_woken_again() {
         let signal = Arc::new(LocalSignal::default());

@@ -1,9 +1,9 @@
 //! Runs the code that creates large events on a larger stack.
 //!
 //! `Frame([0; 4 << 20])` is a value of 4 MiB. Without optimisation, several copies of the value are on the
-//! stack before it reaches its slot, but a thread's stack has only 2 to 8 MiB. Despite the new stack, the
-//! code still runs on the caller's thread. It may therefore borrow, doesn't have to be `Send`, and sees the
-//! same thread-local values.
+//! stack before it reaches its slot, but a thread's stack has only 2 to 8 MiB. This module switches to a
+//! larger stack, but stays on the caller's thread. The code may therefore borrow from the caller, doesn't
+//! have to be `Send`, and sees the caller's thread-local values.
 
 /// Events up to this size fit on the stack of any thread.
 const MAX_SMALL_EVENT_BYTES: usize = 64 << 10;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::Sequence;
 use crate::sync::{AtomicI64, AtomicU32, AtomicU64, Futex, Ordering, fence, hint};
 
-/// The position stored in a seat that doesn't block the tap.
+/// The position that a free seat holds. A seat with this position doesn't block the tap.
 const FREE: i64 = i64::MAX;
 
 /// The state that a tap and its observers share, apart from seats and slots. In a new tap, all fields are
@@ -62,7 +62,7 @@ impl TapWords {
 pub struct Held {
     /// The next position that the observer reads, or [`FREE`].
     next: AtomicI64,
-    /// The maximum time that the observer may block the tap at a stretch, in milliseconds.
+    /// The maximum time that the observer may block the tap continuously, in milliseconds.
     limit: AtomicU32,
 }
 
@@ -172,7 +172,7 @@ impl TapWriter {
         let mut slowest = FREE;
         for (index, seat) in copies.seats.iter().enumerate() {
             let Some(next) = seat.next() else { continue };
-            // Relaxed: it was written before the position.
+            // Relaxed: the limit was written before the position.
             let limit = Duration::from_millis(seat.limit.load(Ordering::Relaxed).into());
             // Relaxed: an observer that is overtaken detects it from the newer stamps. If the observer has
             // just advanced, it keeps its seat.
@@ -219,21 +219,21 @@ impl TapWriter {
 pub struct TapReader {
     /// The position of the next copy.
     next: i64,
-    /// The index of its seat, while it holds back the tap.
+    /// The index of the observer's seat, if the tap waits for this observer.
     seat: Option<usize>,
 }
 
 impl TapReader {
-    /// Starts an observer at the next copy. If `from` is given, the observer starts no later than the copy
-    /// that precedes that sequence. That earlier copy proves that no event in between was missed.
+    /// Starts an observer at the next copy. If `from` is given, the observer starts at or before the last
+    /// copy with a lower sequence. Reading that copy first proves that the observer has missed no event from
+    /// `from` on.
     ///
-    /// If the caller passes a limit and the index of a seat that no other observer uses, the tap waits for
-    /// this observer.
+    /// To make the tap wait for this observer, pass a time limit and the index of an unused seat.
     #[must_use]
     pub fn join(copies: Copies<'_>, from: Option<Sequence>, seat: Option<(usize, Duration)>) -> Self {
         let words = copies.words;
         let now = words.cursor();
-        // Relaxed: the load of the cursor comes before it, and a later offset only makes the search longer.
+        // Relaxed: the cursor was loaded first, and a newer offset only makes the search longer.
         let offset = words.offset.load(Ordering::Relaxed);
         let next = from.map_or(now, |from| ((from - offset).min(now) - 1).max(0));
         let Some((index, limit)) = seat else { return Self { next, seat: None } };
@@ -291,7 +291,7 @@ impl TapReader {
         }
     }
 
-    /// Publishes this observer's position to the tap, unless it was left behind.
+    /// Publishes this observer's position to the tap, unless the tap has stopped waiting for this observer.
     #[inline]
     fn hold(&mut self, copies: Copies<'_>) {
         let Some(seat) = self.seat else { return };

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 
 /// A token for a ring of `N` events and `STAGES` stages. The token is passed to each function that binds a
-/// handler, so that an event type inferred from one handler also applies to the other handlers. It is
+/// handler, so that an event type inferred from one handler also applies to the other handlers. The token is
 /// invariant, so that lifetimes in `E` can't change between two calls.
 pub struct Ring<E, const N: usize, const STAGES: usize>(PhantomData<fn(E) -> E>);
 

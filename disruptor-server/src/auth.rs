@@ -34,7 +34,7 @@ impl fmt::Display for Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// The name of its holder, for the log.
+    /// The name of the token's holder, for the request log.
     pub name: String,
     /// What its holder may do.
     pub role: Role,

@@ -17,7 +17,11 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     let text = std::fs::read(path).map_err(|error| error.to_string())?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = certificates.map_err(|error| error.to_string())?;
-    if certificates.is_empty() { Err("it has none in PEM format".to_owned()) } else { Ok(certificates) }
+    if certificates.is_empty() {
+        Err("the file contains no PEM certificate".to_owned())
+    } else {
+        Ok(certificates)
+    }
 }
 
 fn crypto() -> Arc<CryptoProvider> {

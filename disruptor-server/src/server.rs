@@ -404,7 +404,7 @@ fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) if is_bare => {}
             Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => {
                 log(format_args!(
-                    "pipeline `{name}` keeps its old definition: `disruptor pipeline apply` changes it"
+                    "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
                 ));
             }
             // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines

@@ -1,7 +1,7 @@
 //! The tree of an arrow body, which all front ends share.
 //!
-//! `N` is the type of a name: an identifier with a span, or a string with a range. `C` is the type of a
-//! shard's count.
+//! `N` is the type of a name: either an identifier with a span, or a string with a range. `C` is the type of
+//! a shard's count.
 
 /// Steps that run one after the other: `a -> (b, c) -> d`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Sets of stages in one word, and relations whose rows are such sets.
+//! Sets of stages, each stored in one machine word, and relations that are built from such sets.
 //!
 //! A set fits into a `u64` because a topology has at most [`MAX_STAGES`](crate::MAX_STAGES) stages.
 

@@ -1,4 +1,4 @@
-//! The topology that a compiled pipeline carries as a constant.
+//! The topology that is embedded in a compiled pipeline as a constant.
 
 /// Whether one thread or several may publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -17,7 +17,7 @@ pub struct StageRow {
     /// The stages that this stage waits on, as indices into [`Topology::stages`]. If the list is empty, the
     /// stage waits on the producer.
     pub after: &'static [usize],
-    /// Whether it gates the producer. This is true for every stage that no other stage follows.
+    /// Whether it gates the producer. This is true for every stage that has no downstream stage.
     pub gates: bool,
     /// The entries of its access list, as they are written. The list is empty if the stage has none.
     pub access: &'static [&'static str],

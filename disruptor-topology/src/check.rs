@@ -1,4 +1,4 @@
-//! The check of a whole graph, which applies every rule and works out the plan.
+//! Checks a whole graph against every rule, and computes the plan.
 
 use crate::{
     bits::Relation,
@@ -11,11 +11,11 @@ use crate::{
 /// The maximum number of stages in a topology. A set of stages is a machine word with one bit per stage.
 pub const MAX_STAGES: usize = 64;
 
-/// Checks a graph against every rule, and works out its [`Plan`].
+/// Checks a graph against every rule, and computes its [`Plan`].
 ///
 /// The same graph always produces the same findings in the same order. One error does not hide another error,
-/// unless the second would only repeat the first. For example, conflicts are reported only between stages
-/// that are in a chain. Cycles and conflicts between stages are checked only for graphs of up to
+/// unless the second would only repeat the first. For example, a stage that is in no chain is reported as
+/// such, but its conflicts are not. Cycles and conflicts between stages are checked only for graphs of up to
 /// [`MAX_STAGES`] stages.
 ///
 /// # Errors

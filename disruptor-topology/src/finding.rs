@@ -1,4 +1,4 @@
-//! Errors in a topology, as data: a code, the messages, and the ids of the parts concerned.
+//! Errors in a topology, as data: a code, the messages, and the ids of the affected parts.
 
 use std::{error::Error, fmt, ops::Range};
 
@@ -42,7 +42,7 @@ codes! {
     SelfLoop = "self-loop",
     /// Stages wait on each other in a cycle.
     Cycle = "cycle",
-    /// One access list has the same part of the event twice, and at least one of the entries writes it.
+    /// One access list names the same part of the event twice, and at least one of the entries writes it.
     SelfConflict = "self-conflict",
     /// Two stages that may run at the same time access the same part of the event, and at least one writes
     /// it.
@@ -61,7 +61,7 @@ codes! {
     UnclosedGroup = "unclosed-group",
     /// Groups are nested too deeply.
     TooDeep = "too-deep",
-    /// A body names stages too many times.
+    /// The chains contain too many stage names.
     TooLong = "too-long",
     /// An arrow is not written as `->`.
     WrongArrow = "wrong-arrow",

@@ -138,8 +138,9 @@ impl Graph {
         self.stages[stage.0].workers = workers;
     }
 
-    /// Sets the input: the fields that have a value before the first stage. [`check`](crate::check()) then
-    /// reports every other field that a stage reads before any stage writes it.
+    /// Sets the input fields, which already have a value when an event reaches the first stage.
+    /// [`check`](crate::check()) then reports every other field that a stage reads before any stage writes
+    /// it.
     pub fn set_input(&mut self, fields: Vec<String>) {
         self.input = Some(fields);
     }

@@ -1,5 +1,5 @@
-//! The plan for a topology whose checks passed: which stages wait on which, which gate the producer, and
-//! which read an event concurrently.
+//! The plan for a valid topology. It records each stage's dependencies, the stages that gate the producer,
+//! and the stages that read an event concurrently.
 
 use crate::{
     access::Target,
@@ -7,7 +7,7 @@ use crate::{
     graph::{Graph, StageId},
 };
 
-/// The order of the stages in a [`Graph`], as [`check`](crate::check()) works it out.
+/// The order of the stages in a [`Graph`], as [`check`](crate::check()) computes it.
 ///
 /// Every method that takes a stage panics if the stage's id is out of range for this graph.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Works out the plan of a graph with at most 64 stages. Returns `None` if the graph has a cycle.
+    /// Computes the plan of a graph with at most 64 stages. Returns `None` if the graph has a cycle.
     pub(crate) fn new(graph: &Graph, direct: &Relation, reach: Relation) -> Option<Self> {
         let mut order = Vec::new();
         for stage in direct.topological()? {
@@ -53,7 +53,7 @@ impl Plan {
     /// Returns the stages that this stage waits on, sorted by id. This is the smallest set that implies the
     /// declared order.
     ///
-    /// A first stage has none, because it waits on the producer.
+    /// A first stage has no upstream stages, because it waits on the producer.
     #[must_use]
     pub fn upstreams(&self, stage: StageId) -> &[StageId] {
         &self.upstreams[stage.0]

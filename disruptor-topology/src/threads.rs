@@ -3,13 +3,13 @@
 use crate::bits::{Bits, Relation};
 use crate::{Plan, StageId};
 
-/// What a declaration says about its threads. The per-stage lists have one entry for each stage.
+/// A declaration's constraints on threads. The per-stage lists have one entry for each stage.
 #[derive(Clone, Debug, Default)]
 pub struct Fusing {
     /// Pairs of stages that share a thread already, the second directly after the first: `a + b`.
     pub pairs: Vec<(StageId, StageId)>,
-    /// Per stage: the number of threads if the stage is a shard, which never shares a thread, and otherwise
-    /// 0.
+    /// For each stage, its number of workers if it is a shard, and 0 otherwise. A shard never shares a
+    /// thread.
     pub workers: Vec<usize>,
     /// For each stage, whether it must be the first stage on its thread. That is the case if it has a
     /// thread-wide option, such as a CPU core.
@@ -25,9 +25,9 @@ pub struct Fusing {
 /// other, directly or indirectly.
 ///
 /// The search first fuses consecutive stages that have no parallel stage, which costs no parallelism. Next it
-/// fuses a stage with the stage that it waits on, and finally stages that run in parallel. It breaks ties by
-/// preferring the fusion that gives the shortest thread, and then the earliest stages. At a dead end it
-/// backtracks, up to a limit.
+/// fuses a stage with one of its upstream stages. Only then does it fuse stages that run in parallel. It
+/// breaks ties by preferring the fusion that gives the shortest thread, and then the earliest stages. At a
+/// dead end it backtracks, up to a limit.
 ///
 /// # Errors
 /// Returns the smallest number of threads that the search found. Fewer are impossible, unless the search
@@ -130,7 +130,7 @@ impl Search<'_> {
         true
     }
 
-    /// Returns which threads run before which, directly or indirectly.
+    /// Returns the transitive dependencies between the threads.
     fn before(&self, threads: &[Vec<StageId>]) -> Relation {
         let mut thread_of = vec![0; self.plan.order().len()];
         for (at, thread) in threads.iter().enumerate() {
@@ -316,7 +316,8 @@ mod tests {
         fewest
     }
 
-    /// Whether the threads can run: each has a stage that can be its first, and every thread finishes.
+    /// Whether this assignment can run. Each thread needs a stage that can run first, and every thread must
+    /// finish.
     fn runs(plan: &Plan, fusing: &Fusing, threads: &[Vec<StageId>]) -> bool {
         let heads = |thread: &[StageId], head: StageId| {
             thread.iter().filter(|stage| **stage != head).all(|stage| {
@@ -389,7 +390,7 @@ mod tests {
         let shard = |graph: &Graph, fusing: &mut Fusing| fusing.workers[id(graph, "b").index()] = 3;
         assert_eq!(threads("< a -> b -> c -> d >", 5, shard).unwrap(), "a b c+d");
         assert_eq!(threads("< a -> b -> c -> d >", 4, shard), Err(5));
-        // The two stages beside the shard can share a thread.
+        // The two stages that run in parallel with the shard can share a thread.
         assert_eq!(threads("< a -> (b, c) >", 4, shard).unwrap(), "a+c b");
 
         let leads = |graph: &Graph, fusing: &mut Fusing| fusing.leads[id(graph, "c").index()] = true;

@@ -48,7 +48,7 @@ impl Parser {
         })
     }
 
-    /// Returns the row's flight, or notes what is wrong with the row.
+    /// Returns the row's flight, or records what is wrong with the row.
     pub(crate) fn parse(&mut self, row: &Row) -> Option<Flight> {
         let problem = match self.read(row) {
             Ok(flight) => return Some(flight),

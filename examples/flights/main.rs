@@ -1,6 +1,7 @@
 //! Counts flights by airline, while every row is journaled and sent to a standby.
 //!
-//! [`stream`] has the pipeline. `cargo run --release --example flights -- --help` lists the options.
+//! The pipeline is declared in [`stream`]. `cargo run --release --example flights -- --help` lists the
+//! options.
 
 mod flight;
 mod rows;

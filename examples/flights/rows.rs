@@ -1,4 +1,4 @@
-//! Finds the rows of a CSV file, however it was saved.
+//! Finds the rows of a CSV file, regardless of its encoding and line endings.
 
 use std::io::{self, BufRead, BufReader, Read};
 

@@ -34,7 +34,7 @@ pub(crate) struct Seen {
     pub(crate) failure: Option<Failure>,
 }
 
-/// Evaluates `$call` with the wait as `$wait`.
+/// Evaluates `$call` with the chosen wait strategy bound to `$wait`.
 macro_rules! with_wait {
     ($waiting:expr, $wait:ident => $call:expr) => {
         match $waiting {
@@ -159,7 +159,7 @@ fn add_stages<P: Publication + 'static>(
 /// Publishes in all possible ways, until everything is published or the pipeline is closed.
 pub(crate) type Feed<'a> = Box<dyn FnOnce(Random, &Mutex<Log>, &AtomicU64) -> Option<Closed> + Send + 'a>;
 
-/// Polls until the stream ends or the poller leaves. Returns the stage's name, and what it has seen.
+/// Polls until the stream ends or the poller is dropped. Returns the stage's name, and what it has seen.
 pub(crate) type Polls<'a> = Box<dyn FnOnce(Random) -> (String, Checker) + Send + 'a>;
 
 /// Adds and removes stages until everything is published.
@@ -336,7 +336,7 @@ fn visit<P: Publication + 'static>(
     guests
 }
 
-/// Checks the reason that a producer gets when the pipeline takes no more events.
+/// Checks the reason that a producer gets when the pipeline accepts no more events.
 fn check_reason(scenario: &Scenario, closed: &Closed, findings: &Findings) {
     let is_expected = match closed.stage() {
         Some(stage) => scenario.stops().is_some_and(|at| stage == format!("s{at}")),

@@ -73,7 +73,7 @@ fn run(scenario: &Scenario, findings: &Findings) -> Option<u64> {
     let thread = thread::spawn(move || {
         let seen = drive::run(&own, &watched);
         verdict::check(&own, &seen, &watched);
-        // After a hang, nobody receives this.
+        // If the scenario hung, the receiver is gone.
         _ = ended.send(seen.published.len() as u64);
     });
     let mut patience = Patience::default();

@@ -32,7 +32,7 @@ impl Event {
     }
 }
 
-/// What was found wrong. All threads add to the same list.
+/// The violations that were found. All threads add to the same list.
 #[derive(Clone, Default)]
 pub(crate) struct Findings(Arc<Mutex<Vec<String>>>);
 

@@ -31,7 +31,7 @@ pub(crate) struct Stage {
     pub(crate) leaves: Option<usize>,
     pub(crate) wait: Waiting,
     pub(crate) batch: Option<usize>,
-    /// The percentage of events after which the handler releases what it has handled.
+    /// The percentage of events after which the handler releases its batch early.
     pub(crate) releases: usize,
     /// The percentage of events at which the handler pauses.
     pub(crate) slow: usize,
@@ -185,7 +185,7 @@ impl Scenario {
         before.filter(|at| self.stages[*at].workers == 1 && !self.stages[*at].may_leave())
     }
 
-    /// Returns the number of events after which the poller of this name leaves.
+    /// Returns the number of events after which the named poller is dropped.
     pub(crate) fn leaves(&self, name: &str) -> Option<usize> {
         let at: usize = name.trim_start_matches('s').parse().ok()?;
         self.stages[at].leaves

@@ -1,4 +1,4 @@
-//! Checks that the stages have seen what they had to see.
+//! Checks that each stage has seen exactly the events that it should have seen.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use crate::drive::Seen;
 use crate::oracle::{Checker, Findings, Log};
 use crate::scenario::{End, Scenario, Trouble};
 
-/// Adds a finding for everything that is wrong.
+/// Adds a finding for each violation.
 pub(crate) fn check(scenario: &Scenario, seen: &Seen, findings: &Findings) {
     order_of_producers(&seen.published, findings);
     let stops = scenario.stops().filter(|_| seen.failure.is_some());
@@ -88,7 +88,7 @@ fn joined(at: usize, workers: &[Checker], findings: &Findings) -> Log {
     all
 }
 
-/// Checks that a worker has handled what was published, from the first event on and without a gap. `own`
+/// Checks that a worker has handled the published events without a gap, starting with the first event. `own`
 /// returns whether a sequence belongs to this worker.
 fn prefix(
     at: usize,

@@ -147,7 +147,7 @@ pub(crate) fn pipeline<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outco
     checked(third.sum, kept_below(events), begun, third.ended)
 }
 
-/// Three stages side by side, each with its own result.
+/// Three stages in parallel, each with its own result.
 pub(crate) fn multicast<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcome {
     let mut builder = Builder::single(8192, Value::default);
     builder.wait(wait.clone()).producer_wait(wait);

@@ -87,7 +87,7 @@ pub(crate) fn pipeline<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outco
     checked(total.into_inner(), kept_below(events), begun.map_err(text)?, ended)
 }
 
-/// Two stages side by side, and a third that needs the results of both.
+/// Two stages in parallel, and a third that needs the results of both.
 pub(crate) fn diamond<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcome {
     let (total, mut ended) = (AtomicI64::new(0), None);
     let mut count = Own::new(&total);
@@ -113,7 +113,7 @@ pub(crate) fn diamond<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcom
     checked(total.into_inner(), fizz_buzzes_below(events), begun.map_err(text)?, ended)
 }
 
-/// Three stages side by side, each with its own result.
+/// Three stages in parallel, each with its own result.
 pub(crate) fn multicast<W: Wait + Clone + 'static>(events: i64, wait: W) -> Outcome {
     let totals = [0, 0, -1].map(AtomicI64::new);
     let [mut sum, mut difference, mut all] = totals.each_ref().map(Own::new);

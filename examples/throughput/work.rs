@@ -31,7 +31,7 @@ pub(crate) struct Function {
     pub(crate) more: i64,
 }
 
-/// An event that two stages test. A third stage needs the answers of both.
+/// An event that two stages test. A third stage needs the results of both.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FizzBuzz {
     pub(crate) value: i64,
@@ -113,7 +113,7 @@ pub(crate) fn fizz_buzzes_below(events: i64) -> i64 {
     (events + 14) / 15
 }
 
-/// Returns the expected results of the `multicast`: the sum, the difference and the conjunction of all
+/// Returns the expected results of the `multicast`: the sum, the difference and the bitwise AND of all
 /// numbers below `events`.
 pub(crate) fn folded_below(events: i64) -> (i64, i64, i64) {
     (sum_below(events), sum_below(events).wrapping_neg(), if events > 0 { 0 } else { -1 })

@@ -1,4 +1,5 @@
-//! Blanket traits whose methods have the names of the runtime's must not take over the generated calls.
+//! A user's blanket trait may have methods with the same names as the runtime's methods. The generated code
+//! must still call the runtime's methods.
 
 use disruptor_pipeline::disruptor;
 

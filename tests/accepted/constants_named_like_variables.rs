@@ -1,5 +1,5 @@
 //! Constants, statics and unit structs with the names of generated variables. In a pattern, such a name would
-//! mean the constant.
+//! refer to the constant instead of binding a variable.
 #![allow(non_upper_case_globals, non_camel_case_types, dead_code)]
 
 use disruptor_pipeline::disruptor;

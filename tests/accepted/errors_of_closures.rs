@@ -1,4 +1,4 @@
-//! Closures that return errors by `?` and end with `Ok(())`.
+//! Closures that return errors with `?` and end with `Ok(())`.
 #![deny(warnings)]
 
 use std::num::ParseIntError;
@@ -37,7 +37,7 @@ fn the_error_type_of_a_closure_is_inferred() {
     assert!(error.is::<ParseIntError>(), "{failure}");
 }
 
-/// An error type of the user's.
+/// A user-defined error type.
 #[derive(Debug)]
 struct Refused;
 

@@ -1,4 +1,4 @@
-//! Generated code also works without the prelude, and beside user types with names from the prelude.
+//! Generated code also works without the prelude, and if user types shadow names from the prelude.
 
 /// Puts the same declarations into both modules. They use full paths only.
 macro_rules! declarations {

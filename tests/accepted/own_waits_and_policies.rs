@@ -1,4 +1,5 @@
-//! Users' wait strategies and policies whose names resemble built-in ones, and event fields in `input`.
+//! Tests custom wait strategies and policies whose names resemble built-in ones. Also tests event fields in
+//! `input`.
 #![deny(warnings)]
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{Decision, Fault, OnError, disruptor};

@@ -3,7 +3,7 @@
 const WORK: &str = include_str!("../../examples/throughput/work.rs");
 const BURST: &str = include_str!("../../benches/compare/benches/burst.rs");
 
-/// The sources of each contender's pipelines that publish in batches.
+/// The source files of each contender's pipelines that publish in batches.
 const CONTENDERS: [(&str, &str); 5] = [
     ("the example", include_str!("../../examples/throughput/main.rs")),
     ("disruptor!", include_str!("../../benches/compare/src/own.rs")),
@@ -12,7 +12,7 @@ const CONTENDERS: [(&str, &str); 5] = [
     ("the queues", include_str!("../../benches/compare/src/queues.rs")),
 ];
 
-/// The sources in which each contender starts its producers.
+/// The source files in which each contender starts its producers.
 const PRODUCERS: [(&str, &str); 4] = [
     ("disruptor!", include_str!("../../examples/throughput/topologies.rs")),
     ("limit", include_str!("../../benches/compare/src/limit/multi.rs")),
@@ -22,8 +22,8 @@ const PRODUCERS: [(&str, &str); 4] = [
 
 /// In the benchmark `counters` of disruptor-rs, one side publishes in batches and the other event by event.
 ///
-/// If these benchmarks had that defect, a contender would have its own batch size, number of producers, or
-/// loop in `burst`.
+/// To avoid that bias, all contenders here must use the same batch size, the same number of producers, and
+/// the same loop in `burst`.
 #[test]
 fn all_contenders_use_the_same_batches_and_producers() {
     for constant in ["const PRODUCERS: i64 = 3;", "const BATCH: i64 = 10;"] {

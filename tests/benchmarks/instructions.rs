@@ -23,7 +23,8 @@ use measures::{Counted, MEASURES};
 const FILE: &str = include_str!("../../benches/instructions/baseline.txt");
 const PAGE: &str = include_str!("../../docs/operating/tuning.md");
 
-/// Returns the counts of a run in which each event takes ten instructions and each batch 640 more.
+/// Returns the counts of a run in which each event takes ten instructions and each batch takes an additional
+/// 640.
 fn counted(events: u64) -> Vec<Counts> {
     let mut all = Vec::new();
     for measure in MEASURES {

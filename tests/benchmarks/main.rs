@@ -1,4 +1,5 @@
-//! The benchmarks: all contenders are measured alike, and the counted instructions match the documentation.
+//! Checks that the benchmarks measure all contenders in the same way, and that the instruction counts match
+//! the documentation.
 #![forbid(unsafe_code)]
 
 mod contenders;

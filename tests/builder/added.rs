@@ -9,7 +9,7 @@ use disruptor_pipeline::dynamic::{AddError, Handlers, OnDrop, Poll, RemoveError,
 use disruptor_pipeline::wait::Blocking;
 use disruptor_pipeline::{Builder, Handler, HandlerResult, Running, Sequence, SpawnError};
 
-/// Starts a pipeline with one stage, which a gate can hold at its first event.
+/// Starts a pipeline with one stage, which a gate can block at its first event.
 fn start_with_one_stage(
     name: &str,
     gate: Option<&Gate>,
@@ -83,7 +83,7 @@ fn a_stage_added_after_a_slow_one_begins_at_the_producers_sequence() {
         let keeps = Recorder::default();
         assert_eq!(stages.add_after(["slow"], Stage::new("late", keeps.clone())).expect("it is open"), 6);
         assert_eq!(stages.topology().to_text().lines().nth(1), Some("  producer -> slow -> late"));
-        // `slow` still holds back the producer, although `late` comes after it.
+        // `slow` still gates the producer, although it has the downstream stage `late`.
         assert_eq!(producer.free_slots(), 2);
         gate.open();
         for value in 6..100 {
@@ -180,7 +180,7 @@ fn invalid_additions_and_removals_are_refused() {
         assert!(matches!(stages.remove("writer"), Err(RemoveError::WaitedOn { stage: "writer", .. })));
         drop(poller);
         stages.remove("writer").expect("no other stage waits for it");
-        // The refused calls have changed nothing.
+        // The rejected calls have changed nothing.
         for value in 0..100 {
             producer.publish(|event| *event = value).expect("nothing fails");
         }

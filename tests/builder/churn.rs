@@ -192,7 +192,7 @@ macro_rules! check_under_churn {
                     .enumerate()
                     .map(|(index, mut producer)| {
                         scope.spawn(move || {
-                            // Publishes in turn event by event and with `publish_each`.
+                            // Alternates between `publish` and `publish_each`.
                             for first in (0..$events).step_by(200) {
                                 let count = 200.min($events - first);
                                 for number in first..first + count / 2 {

@@ -1,4 +1,4 @@
-//! Removing stages: what the call waits for, and what it must not delay.
+//! Tests removing stages: what `remove` waits for, and which other threads it must not block.
 
 use std::cell::RefCell;
 use std::sync::mpsc::{Sender, channel};
@@ -15,8 +15,8 @@ use disruptor_pipeline::{
 
 fn nothing(_: &u64, _: Sequence, _: bool) {}
 
-/// Starts a pipeline with the stage `first` and `more` stages beside it. All of them and the producer use
-/// `Blocking`.
+/// Starts a pipeline with the stage `first` and `more` stages in parallel with it. All of them and the
+/// producer use `Blocking`.
 fn start_with_stages(
     ring: usize,
     more: impl IntoIterator<Item = Stage<u64>>,
@@ -98,7 +98,7 @@ fn a_removed_stage_gates_nothing_during_on_stop() {
         assert!(matches!(overdue, Err(RemoveError::Overdue { stage: "slow", .. })), "{overdue:?}");
         event.open();
         stop.reached();
-        // The producer has filled three rings while the handler is still in `on_stop`.
+        // The producer has completed three laps of the ring while the handler is still in `on_stop`.
         let producer = feeder.join().expect("nothing panics");
         stop.open();
         assert!(stages.remove("slow").expect("it leaves").take::<GatedEventAndStop>("slow").is_some());
@@ -234,7 +234,7 @@ impl OnError for RemovesFirstOnClone {
     }
 }
 
-/// The start of the other stage may still fail, and then no stage would be left to handle events.
+/// The other stage may still fail to start, and then no stage would be left to handle events.
 #[test]
 fn the_last_stage_cannot_be_removed_while_another_is_starting() {
     within("starting", || {

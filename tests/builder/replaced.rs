@@ -26,8 +26,8 @@ fn nothing(_: &u64, _: Sequence, _: bool) {}
 
 type Started = (DynamicProducer<u64, Many>, Running<Handlers>, Pollers<u64, Many>, Stages<u64, Many>);
 
-/// Starts a pipeline with several producers, the stage `old` and a ring of four slots. All wait with
-/// `Blocking`.
+/// Starts a pipeline with several producers, the stage `old` and a ring of four slots. All of them use the
+/// `Blocking` wait strategy.
 fn start_with_four_slots(old: Stage<u64>) -> Started {
     let mut builder = Builder::multi(4, u64::default);
     builder.wait(Blocking::default()).producer_wait(Blocking::default());
@@ -204,7 +204,7 @@ fn replacing_a_slow_stage_under_back_pressure_loses_no_event() {
                 })
                 .collect();
             drop(producer);
-            // The ring is full, and all four producers wait with a claim.
+            // The ring is full, and all four producers are waiting with a pending claim.
             until("all wait", || running.monitor().published() == 12);
             let seen = Seen::default();
             let from = stages.add(recording_stage("quick", &seen)).expect("it fits");

@@ -1,4 +1,4 @@
-//! Combines the wait strategies into a few types, for tests that compile large pipelines.
+//! Maps all wait strategies to a few types, to reduce the compile time of tests with large pipelines.
 
 use disruptor_pipeline::wait::{
     Blocking, BusySpin, Idle, LiteBlocking, PhasedBackoff, Sleeping, SpinHint, TimeoutBlocking, Wait,

@@ -25,7 +25,7 @@ pub(crate) fn usable_cores() -> Vec<usize> {
     cores(list)
 }
 
-/// Parses a list of cores in the format of Linux: `0-3,8`.
+/// Parses a list of cores in Linux's CPU list format: `0-3,8`.
 pub(crate) fn cores(list: &str) -> Vec<usize> {
     let range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));

@@ -1,4 +1,4 @@
-//! Declarations from start to end: plain and named pipelines, and stage names that could collide with
+//! End-to-end tests of declarations: plain and named pipelines, and stage names that could collide with
 //! generated ones.
 #![forbid(unsafe_code)]
 

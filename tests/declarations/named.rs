@@ -56,7 +56,7 @@ type Write = fn(&Vec<u8>, bool);
 type Risk = fn(&u64, &u32, &mut u64);
 type Settle = fn(&mut Trade);
 
-/// A struct that holds the pipeline's parts, which needs their types.
+/// A struct that stores the pipeline's parts, and must therefore name their types.
 struct Gateway {
     producer: OrdersProducer,
     running: OrdersRunning<Write, Risk, Settle, Book>,

@@ -1,4 +1,4 @@
-//! Plain declarations from start to end.
+//! End-to-end tests of plain declarations.
 
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, disruptor};
 

@@ -15,7 +15,8 @@ use disruptor_pipeline::{
 /// In disruptor-rs, a consumer that panics leaves the ring full forever, and `drop` panics and loses the
 /// payload.
 ///
-/// With that defect the publishing loop never ends, a drop panics, or the payload is missing.
+/// If this crate had that defect, the publishing loop would never end, a drop would panic, or the payload
+/// would be missing.
 #[test]
 fn a_stage_that_panics_frees_the_producer_and_keeps_its_payload() {
     within("a consumer that panics", || {
@@ -42,7 +43,7 @@ fn a_stage_that_panics_frees_the_producer_and_keeps_its_payload() {
 /// In disruptor-rs, a closure that panics with several producers leaves a gap at which consumers stall, and
 /// `drop` never returns.
 ///
-/// With that defect the stage never reaches the event after the gap.
+/// If this crate had that defect, the stage would never reach the event after the gap.
 #[test]
 fn a_gap_does_not_stall_later_stages() {
     within("a gap", || {
@@ -87,7 +88,7 @@ fn a_gap_does_not_stall_later_stages() {
 
 /// In LMAX Disruptor, a translator that throws publishes the half-written event.
 ///
-/// With that defect the stage gets a pair whose halves differ.
+/// If this crate had that defect, the stage would receive a pair whose halves differ.
 #[test]
 fn a_half_written_event_is_never_handled() {
     macro_rules! scenario {
@@ -146,7 +147,7 @@ fn a_half_written_event_is_never_handled() {
 /// In disruptor-rs, a dropped event poller still gates the producer, and the ring stays full forever. This
 /// test stops a stage with a halt; `tests/pollers` has the same test for pollers.
 ///
-/// With that defect `publish` waits forever, or `try_publish` always returns `Full`.
+/// If this crate had that defect, `publish` would wait forever, or `try_publish` would always return `Full`.
 #[test]
 fn a_halted_stage_does_not_hold_back_the_producer() {
     within("a reader that has ended", || {
@@ -172,7 +173,7 @@ fn a_halted_stage_does_not_hold_back_the_producer() {
 
 /// In disruptor-rs, `batch_publish(n)` spins forever if `n` exceeds the ring.
 ///
-/// With that defect the call never returns.
+/// If this crate had that defect, the call would never return.
 #[test]
 fn every_batch_method_refuses_more_events_than_the_ring_holds() {
     within("a batch above the ring", || {
@@ -201,7 +202,7 @@ fn every_batch_method_refuses_more_events_than_the_ring_holds() {
 
 /// In LMAX Disruptor, the sequence of a dead handler still gates the producers, which park forever.
 ///
-/// With that defect the parked producers never wake.
+/// If this crate had that defect, the parked producers would never wake up.
 #[test]
 fn parked_producers_wake_when_a_handler_dies() {
     within("producers parked after a handler dies", || {
@@ -256,8 +257,8 @@ impl Wait for CountedPolls {
 /// In LMAX Disruptor, only the producer's cursor wakes a blocking wait strategy, so stages that wait for
 /// other stages spin. Another LMAX wait strategy can lose a wake-up.
 ///
-/// With the first defect, `behind` busy-polls while `slow` works. With the second defect, `behind` never
-/// handles the last event.
+/// If this crate had the first defect, `behind` would busy-poll while `slow` is working. If it had the
+/// second, `behind` would never handle the last event.
 #[test]
 fn a_blocking_stage_parks_while_it_waits_for_another_stage() {
     within("a blocking stage after a slow one", || {
@@ -287,9 +288,9 @@ fn a_blocking_stage_parks_while_it_waits_for_another_stage() {
     });
 }
 
-/// badbatch declares callbacks that it never calls.
+/// The crate badbatch declares callbacks that it never calls.
 ///
-/// With that defect one of the counts stays 0.
+/// If this crate had that defect, one of the counts would stay 0.
 #[test]
 fn every_life_cycle_callback_is_called() {
     #[derive(Default)]
@@ -319,9 +320,9 @@ fn every_life_cycle_callback_is_called() {
     });
 }
 
-/// In disruptor-rs, a stage can't be pinned to another core after the calling thread was pinned: it panics.
+/// In disruptor-rs, pinning a stage to another core panics if the calling thread is already pinned.
 ///
-/// With that defect the inner `run` panics or reports that the last core doesn't exist.
+/// If this crate had that defect, the inner `run` would panic or report that the last core doesn't exist.
 #[test]
 fn a_pinned_thread_can_pin_a_stage_to_another_core() {
     within("pinning from a pinned thread", || {

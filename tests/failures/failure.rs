@@ -33,7 +33,7 @@ enum Behaviour {
 struct StageScript {
     stage: usize,
     how: Behaviour,
-    /// Holds the stage before it fails.
+    /// Blocks the stage before it fails.
     gate: Gate,
     handled: Arc<[AtomicI64; 4]>,
 }
@@ -48,7 +48,7 @@ impl StageScript {
         move |_, sequence| script.handle(stage, sequence)
     }
 
-    /// Like `handler`, for a stage that sees the end of its batches.
+    /// Like `handler`, for a stage that takes the end-of-batch flag.
     fn handler_with_batches(
         &self,
         stage: usize,

@@ -19,7 +19,7 @@ use disruptor_pipeline::{
 
 fn nothing(_: &u64, _: Sequence, _: bool) {}
 
-/// A wait strategy that stops at a gate in each poll.
+/// A wait strategy that blocks at a gate on each poll.
 #[derive(Clone)]
 struct GatedWait(Gate);
 
@@ -196,7 +196,7 @@ fn a_refused_stage_that_panics_on_drop_leaves_the_pipeline_unchanged() {
 
 thread_local!(static PANICS: Cell<bool> = const { Cell::new(false) });
 
-/// The producers' wait strategy: it stops at a gate, and panics on threads that have set `PANICS`.
+/// The producers' wait strategy: it blocks at a gate, and panics on threads that have set `PANICS`.
 #[derive(Clone)]
 struct PanicsOnMarkedThreads {
     bad: Gate,

@@ -1,4 +1,4 @@
-//! What happens after a handler returns an error: skip, retry, stop, or what a closure decides.
+//! What happens after a handler returns an error: skip, retry, stop, or a decision by a closure.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex};
@@ -54,8 +54,8 @@ struct Outcome {
     failure: Option<String>,
 }
 
-/// Runs `work -> after` on the events 0 to 5, of which the last five are one batch. `work` fails at `$at` and
-/// has this policy.
+/// Runs `work -> after` on the events 0 to 5, of which the last five form one batch. `work` fails at `$at`,
+/// and uses the given error policy.
 macro_rules! six_events {
     ($at:expr, $($policy:tt)*) => {
         within("six events", || {
@@ -323,7 +323,7 @@ fn slices_are_skipped_and_retried_as_a_whole() {
     }
 }
 
-/// The retry omits gaps, and the last event before a gap closes the batch.
+/// The retry omits gaps, and the last event before a gap gets the end-of-batch flag.
 #[test]
 fn a_retry_omits_gaps() {
     within("a retry among gaps", || {

@@ -85,8 +85,8 @@ fn finish_returns_the_handlers_after_a_failure() {
     });
 }
 
-/// Runs three stages on three events, with `act` in the second. Returns the failure and the calls of the
-/// second stage.
+/// Runs three stages on three events, with `act` as the second stage's handler. Returns the failure and the
+/// calls of the second stage.
 fn run_with_second_stage(
     act: impl FnMut(&str) -> HandlerResult + Send + 'static,
 ) -> (Option<Failure>, Vec<String>) {

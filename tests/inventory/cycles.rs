@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// For each module, those that it uses.
+/// For each module, the modules that it uses.
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
 /// Records the modules that the sources in this directory use. `module` is the top-level module that these
@@ -15,7 +15,7 @@ fn read(folder: &Path, module: Option<&str>, uses: &mut Uses) {
         let path = entry.expect("readable").path();
         let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
         let module = module.unwrap_or(&name);
-        // Models use everything, and tests may.
+        // Models and tests may use any module, so ignore them.
         if ["lib", "main", "model"].contains(&module) || name == "tests" {
             continue;
         }

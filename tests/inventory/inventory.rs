@@ -15,7 +15,7 @@ use source::Kind;
 /// Counts occurrences, keyed by file, item and code fragment.
 type Inventory = BTreeMap<(String, String, String), usize>;
 
-/// Returns the rows of `from` that `there` lacks, in the format of the page.
+/// Returns the rows of `from` that are missing from `there`, formatted as rows of the page.
 fn missing(from: &Inventory, there: &Inventory) -> String {
     let mut rows = String::new();
     for (key, count) in from {

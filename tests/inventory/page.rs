@@ -7,7 +7,7 @@ use crate::Inventory;
 pub(crate) struct Page {
     pub(crate) unsafes: Inventory,
     pub(crate) atomics: Inventory,
-    /// The checks that the rows on `unsafe` name: tests and paths.
+    /// The tests and paths that the `unsafe` rows cite as checks.
     pub(crate) checks: Vec<String>,
 }
 
@@ -22,7 +22,7 @@ pub(crate) fn read(text: &str) -> Page {
         if let Some(heading) = line.strip_prefix("### ") {
             heading.trim_matches('`').clone_into(&mut file);
         }
-        // The header of a table and the line below it have no backtick here.
+        // Skip a table's header and separator lines, which don't begin with a backtick.
         if !line.starts_with("| `") {
             continue;
         }

@@ -56,7 +56,8 @@ fn is_at(left_out: &str, name: &str) -> bool {
     if left_out.ends_with('/') { name.starts_with(left_out) } else { name == left_out }
 }
 
-/// Returns the entries of `LEFT_OUT` that don't exist or whose `mod` has no `cfg` for tests.
+/// Returns the entries of `LEFT_OUT` that don't exist or whose `mod` declaration isn't restricted to tests by
+/// a `cfg`.
 pub(crate) fn wrongly_left_out(root: &Path) -> Vec<&'static str> {
     let is_test_module = |left_out: &str| {
         let path = root.join(left_out);
@@ -222,7 +223,8 @@ impl Scan<'_> {
         for (at, token) in tokens.iter().enumerate() {
             match token {
                 TokenTree::Ident(word) if *word == "unsafe" => {
-                    // Without a following token, as in `Token![unsafe]`, it is just a word.
+                    // Without a following token, as in `Token![unsafe]`, `unsafe` is just a word, and not
+                    // unsafe code.
                     let Some(next) = tokens.get(at + 1) else { continue };
                     let what = match next {
                         TokenTree::Group(block) if block.delimiter() == Delimiter::Brace => "{}".to_owned(),

@@ -23,13 +23,13 @@ fn with_answer(answer: &Answer) -> impl FnOnce(&mut Request) + use<> {
     move |request| request.answer = Some(answer)
 }
 
-/// Returns the number of requests that hold the answer.
+/// Returns the number of requests that still hold a reference to the response.
 fn references(answer: &Answer) -> usize {
     Arc::strong_count(answer) - 1
 }
 
-/// Publishes five events while a gate holds the first, ends the pipeline by `$end`, and asserts that the ring
-/// drops its events while the producer is alive.
+/// Publishes five events while a gate blocks the first event, ends the pipeline with `$end`, and asserts that
+/// the ring drops its events while the producer is alive.
 macro_rules! check_events_are_dropped {
     ($producers:ident, |$running:ident| $end:expr) => {
         within(concat!(stringify!($producers), ": ", stringify!($end)), || {
@@ -75,7 +75,7 @@ fn the_end_drops_the_events_of_several_producers() {
     check_events_are_dropped!(multi, |running| running);
 }
 
-/// The claims are granted before the end and written after it.
+/// The claims are granted before the pipeline ends, and written afterwards.
 macro_rules! write_after_the_end {
     ($producers:ident) => {
         within(stringify!($producers), || {
@@ -269,7 +269,8 @@ fn events_whose_destructors_panic_are_dropped_exactly_once() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         (0..3).for_each(|_| producer.publish(|_| {}).map(drop).expect("open"));
         running.halt().map(drop).expect("nothing fails");
-        // The slots that were free are dropped with the producer, which could still write to them.
+        // The events in free slots are dropped only when the producer is dropped, because it could still
+        // write to those slots.
         let dropped = drops.load(Ordering::Relaxed);
         assert!((3..8).contains(&dropped), "{dropped}");
         drop(producer);

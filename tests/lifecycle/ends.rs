@@ -1,4 +1,4 @@
-//! Rare ways to end a pipeline, each of which once hung, lost an event or didn't compile.
+//! Regression tests for rare ways to end a pipeline. Each case once hung, lost an event, or didn't compile.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -66,7 +66,8 @@ fn a_drain_ends_the_wait_of_a_producer_on_a_full_ring() {
         });
         gate.reached();
         until("the ring is full", || monitor.published() == 2);
-        // This is nearly always long enough for the producer to park. The test holds either way.
+        // This is nearly always long enough for the producer to park. The test must pass even if it hasn't
+        // parked.
         thread::sleep(Duration::from_millis(20));
         monitor.drain();
         told.recv().expect("the producer is told, though the handler does not move");

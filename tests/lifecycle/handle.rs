@@ -90,8 +90,8 @@ fn a_producer_reports_that_its_running_was_dropped() {
     });
 }
 
-/// A game loop publishes during a frame and polls at its end, and publishes one event more than the ring
-/// holds.
+/// A game loop publishes during a frame and polls at the end of the frame. In one frame, it publishes one
+/// event more than the ring holds.
 #[test]
 fn a_thread_that_publishes_and_polls_gets_an_error_when_the_ring_is_full() {
     within("one thread", || {
@@ -136,7 +136,7 @@ fn a_producer_waits_for_a_poller_on_another_thread() {
     });
 }
 
-/// A factory's handler is dropped on the stage's thread, and the sender with it.
+/// A handler that a factory created is dropped on the stage's thread, together with the sender that it owns.
 #[test]
 fn a_channel_closes_when_the_stage_that_sends_to_it_ends() {
     within("results", || {

@@ -23,7 +23,7 @@ fn processor_time(prefix: &str) -> (usize, Duration) {
         if !read(&task.join("comm")).starts_with(prefix) {
             return None;
         }
-        // The first field is the time on a processor in nanoseconds.
+        // The first field is the CPU time in nanoseconds.
         let times = read(&task.join("schedstat"));
         let nanos = times.split(' ').next().and_then(|nanos| nanos.parse().ok());
         Some(Duration::from_nanos(nanos.expect("the kernel counts a thread's time")))
@@ -31,7 +31,7 @@ fn processor_time(prefix: &str) -> (usize, Duration) {
     ours.fold((0, Duration::ZERO), |(count, sum), time| (count + 1, sum + time))
 }
 
-/// Waits until the given threads use almost no CPU time. On a busy machine it can take long until they park.
+/// Waits until the given threads use almost no CPU time. On a busy machine they may take a long time to park.
 #[cfg(target_os = "linux")]
 fn until_parked(threads: usize, prefix: &str) {
     until(&format!("{prefix} parks"), || {
@@ -43,7 +43,7 @@ fn until_parked(threads: usize, prefix: &str) {
     });
 }
 
-/// A gate holds the first event in `a`, so `b`, `c` and the producer must park.
+/// A gate blocks `a` at the first event, so `b`, `c` and the producer must park.
 #[cfg(target_os = "linux")]
 macro_rules! check_idle_threads_park {
     ($wait:expr) => {
@@ -75,7 +75,7 @@ macro_rules! check_idle_threads_park {
     };
 }
 
-/// This holds for stages that wait for stages, and for the producer.
+/// This applies both to stages that wait for other stages, and to the producer.
 #[test]
 #[cfg(target_os = "linux")]
 fn idle_threads_with_blocking_waits_use_no_processor_time() {
@@ -164,7 +164,7 @@ fn every_way_to_end_works_while_all_threads_wait(wait: impl Wait + Clone) {
 test_functions_with_each_wait!(every_way_to_end_works_while_all_threads_wait);
 
 /// Sends one event at a time back and forth between two pipelines whose stages park in between. A lost
-/// wake-up hangs.
+/// wake-up makes the test hang.
 macro_rules! ping_pong {
     ($wait:expr, $rounds:expr) => {
         within("ping pong", || {
@@ -343,7 +343,7 @@ fn handlers_get_no_timeout_while_events_flow() {
     });
 }
 
-/// This holds for fused stages, too.
+/// This also applies to fused stages.
 #[test]
 fn a_panic_in_on_timeout_fails_the_stage() {
     for panics in ["first", "fused"] {

@@ -81,7 +81,7 @@ macro_rules! publish_thirty_events {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         producer.publish(|_| {}).expect("open");
-        // If a gate holds the first event, that event is a batch of its own.
+        // If a gate blocks the stage at the first event, that event forms its own batch.
         $first.gates.iter().take(1).for_each(|(_, gate)| gate.reached());
         (1..30).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
         (producer, running)
@@ -172,7 +172,7 @@ fn an_overdue_join_returns_the_running_pipeline() {
         assert_eq!((back.stages, back.waited), (vec!["first", "second"], SOON));
         let monitor = back.running.monitor();
         assert!(monitor.is_open());
-        // The pipeline is closed now: the first stage can drain, and the gate holds the second.
+        // The pipeline is now closed. The first stage can drain, but the gate still blocks the second stage.
         let mut back = overdue(back.running.drain_within(SOON));
         until("the first ends", || monitor.stage("first").is_some_and(|first| first.ended));
         while back.stages.len() > 1 {
@@ -233,7 +233,7 @@ fn dropping_the_last_producer_ends_the_pipeline() {
     });
 }
 
-/// Halts the pipeline from another thread while several producers wait on a full ring and a gate holds the
+/// Halts the pipeline from another thread while several producers wait on a full ring and a gate blocks the
 /// stage.
 macro_rules! halt_while_producers_wait {
     ($wait:expr, $producers:ident, $($clone:ident)*) => {{
@@ -262,7 +262,7 @@ macro_rules! halt_while_producers_wait {
         until("they wait", || monitor.published() >= claims as Sequence);
         thread::spawn(move || monitor.halt()).join().expect("no panic");
         for thread in blocked {
-            // The producers return although the gate still holds the stage.
+            // The producers return although the gate still blocks the stage.
             assert!(thread.join().expect("no panic").expect_err("the pipeline is closed").is_halted());
         }
         let monitor = running.monitor();

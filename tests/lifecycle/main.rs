@@ -1,4 +1,4 @@
-//! The life of a pipeline: idle, drained, halted, dropped, and its waits.
+//! Tests the lifecycle of a pipeline: idling, draining, halting and dropping. Also tests wait strategies.
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -1,4 +1,5 @@
-//! Custom wait strategies: every return value is safe at any moment, and so is a panic.
+//! Tests custom wait strategies. They may return any value at any time, or panic, without breaking the
+//! pipeline.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
@@ -64,7 +65,7 @@ fn events_flow_whatever_a_custom_wait_answers() {
     run_with_wait!(Answers::<false>(Idle::Park(Some(Duration::from_secs(3_600)))));
 }
 
-/// Stops at a gate before each park.
+/// Blocks at a gate before each park.
 #[derive(Clone)]
 struct GatedPark(Gate);
 

@@ -119,7 +119,7 @@ fn auto_cores_pins_each_thread_to_its_own_core_and_warns_of_unpinned_threads() {
         }
         pinned.sort_unstable();
         pinned.dedup();
-        // One core is left for the producer.
+        // One core is reserved for the producer.
         let expected = 4.min(usable - 1);
         assert!(pinned.len() >= expected, "{plan}");
         let left: Vec<_> = plan.threads.iter().filter(|thread| thread.core.is_none()).collect();
@@ -147,7 +147,7 @@ fn auto_cores_from_a_pinned_thread_uses_all_other_cores() {
                     assert!(plan.threads.iter().all(|thread| thread.core != Some(core)), "{plan}");
                     let pinned = plan.threads.iter().filter(|thread| thread.core.is_some()).count();
                     assert!(pinned >= 4.min(free.len() - 1), "{plan}");
-                    // Unpinned threads must not inherit the pin of the producer's thread.
+                    // Unpinned threads must not inherit the affinity of the producer's thread.
                     for (_, cores) in said {
                         assert!(free.len() == 1 || cores != core.to_string(), "{plan}");
                     }

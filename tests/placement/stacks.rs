@@ -21,7 +21,7 @@ impl Frame {
     }
 }
 
-/// The stacks of test threads have 2 MiB, too little for one of these frames.
+/// A test thread's stack is 2 MiB, which is too small for one of these events.
 #[test]
 fn an_event_larger_than_the_stack_is_built_in_its_slot() {
     // The event factory borrows and isn't `Send`, so it must run on this thread.

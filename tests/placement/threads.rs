@@ -25,13 +25,13 @@ impl Drop for Counted {
     }
 }
 
-/// Returns the cores that are switched on.
+/// Returns the cores that are online.
 #[cfg(target_os = "linux")]
 fn online() -> Vec<usize> {
     crate::common::cores(&fs::read_to_string("/sys/devices/system/cpu/online").expect("Linux"))
 }
 
-/// Returns the cores that the calling thread may run on, in the format of Linux.
+/// Returns the cores that the calling thread may run on, in Linux's CPU list format.
 #[cfg(target_os = "linux")]
 fn allowed() -> String {
     let status = fs::read_to_string("/proc/thread-self/status").expect("Linux");

@@ -146,7 +146,7 @@ fn a_dropped_poller_does_not_hold_back_producers() {
         drop(producer);
         running.join().expect("nothing failed");
 
-        // The poller runs beside a stage, and the producer waits for a free slot.
+        // The poller runs in parallel with a stage, and the producer waits for a free slot.
         let count = Arc::default();
         let mut builder = Builder::single(8, i64::default);
         builder.wait(Blocking::default()).producer_wait(Blocking::default());

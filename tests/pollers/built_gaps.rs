@@ -124,7 +124,7 @@ fn producers_without_stages_do_not_overtake_each_other() {
         for value in 108..200 {
             other.publish(|event| *event = value).expect("no stage holds it back");
         }
-        // A poller that is added now gets the events from here on.
+        // A poller that is added now receives only the events that are published from now on.
         let mut poller = stages.poller("again", OnDrop::End).expect("it is open");
         assert_eq!(poller.next_sequence(), 200);
         for value in 200..208 {

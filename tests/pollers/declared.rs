@@ -144,7 +144,7 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
     scenario!(multi, Blocking::after(0));
     scenario!(multi, LiteBlocking::default());
 
-    // The poller runs beside a stage.
+    // The poller runs in parallel with a stage.
     within("released beside a stage", || {
         let count = Arc::new(AtomicI64::new(0));
         let work = counting_stage(&count);

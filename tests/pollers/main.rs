@@ -1,4 +1,4 @@
-//! Pollers: stages that run on a thread of the user, in declared and in built pipelines.
+//! Pollers: stages that run on one of the user's threads, in declared and in built pipelines.
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -22,7 +22,7 @@ macro_rules! start_pipelines {
     }};
 }
 
-/// This holds for pollers whose wait strategy never parks and for those that would park.
+/// This applies both to pollers whose wait strategy never parks, and to pollers that would normally park.
 #[test]
 fn poll_all_keeps_the_order_of_each_pipeline() {
     macro_rules! check {
@@ -74,7 +74,7 @@ fn poll_all_returns_idle_after_its_time_limit() {
             Poll::Idle
         );
         assert!(begun.elapsed() >= limit);
-        // Published events are handled without a wait, whichever pipeline has them.
+        // Published events are handled immediately, regardless of which pipeline they are in.
         producers[1].publish(|event| *event = 7).expect("it is open");
         let polled =
             Poller::poll_all_within(&mut pollers, Duration::ZERO, |event, _, _| assert_eq!(*event, 7));
@@ -141,7 +141,8 @@ fn poll_all_closes_with_a_reason_when_every_pipeline_has_ended() {
             Poll::Idle
         );
         runnings.pop().expect("there are two").halt().map(drop).expect("nothing failed");
-        // The first pipeline has ended normally, the second was halted. Their order makes no difference.
+        // One pipeline has ended normally, and the other was halted. The result doesn't depend on their order
+        // in the list.
         for _ in 0..2 {
             let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, |_, _, _| ())
             else {

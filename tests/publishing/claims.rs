@@ -60,7 +60,7 @@ macro_rules! write_in_any_order {
     ($producers:ident) => {{
         let ((), seen) = run_and_record!($producers, 8, |producer| {
             let mut next = 0;
-            // Claims of each length begin at each slot of the ring.
+            // Tries every claim length at every starting slot.
             for _ in 0..16 {
                 for count in 0..=8 {
                     let mut claim = producer.claim(count).expect("open");
@@ -112,7 +112,7 @@ macro_rules! invisible_before_publish {
         let monitor = running.monitor();
         let mut claim = producer.claim(3).expect("open");
         claim.iter_mut().for_each(|event| *event = 1);
-        // Gives the stage enough time to see unpublished events, if it could.
+        // Gives the stage time to handle the unpublished events, in case they are wrongly visible.
         thread::sleep(Duration::from_millis(20));
         assert_eq!(monitor.stages()[0].cursor, 0);
         claim.publish();
@@ -131,7 +131,7 @@ fn a_claim_is_invisible_until_it_is_published() {
 macro_rules! end_without_publishing {
     ($producers:ident, $expected:expr, $give_up:expr) => {{
         let ((), seen) = run_and_record!($producers, 4, |producer| {
-            // There are more claims than slots, so that they begin at each slot of the ring.
+            // There are more claims than slots, so that every slot is the start of some claim.
             for round in 0..20 {
                 assert!(producer.publish(|event| *event = round).is_ok());
                 let mut claim = producer.claim(1 + round as usize % 4).expect("open");

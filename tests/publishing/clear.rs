@@ -118,7 +118,7 @@ fn events_that_clear_does_not_get_are_dropped_at_the_end() {
     });
 }
 
-/// If a stage releases the first events of its batch early, `clear` gets those at once.
+/// If a stage releases the first events of its batch early, `clear` receives those events immediately.
 #[test]
 fn clear_gets_events_that_are_released_early() {
     within("a release", || {
@@ -143,7 +143,7 @@ fn clear_gets_events_that_are_released_early() {
         let mut publish =
             || producer.publish(|trade| trade.order = Some(order.clone())).map(drop).expect("open");
         publish();
-        // The gate holds event 0, which is a batch of its own, so that the other events form the next batch.
+        // The gate blocks the stage at event 0, so that all other events form the next batch.
         first.reached();
         (1..8).for_each(|_| publish());
         first.open();

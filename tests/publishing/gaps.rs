@@ -1,4 +1,5 @@
-//! Panics while an event is written: no stage handles the half-written event, and all threads continue.
+//! Tests panics that occur while an event is being written. No stage may handle the half-written event, and
+//! all threads must continue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread;
@@ -41,14 +42,14 @@ fn write_all(batch: Batch<'_, Event>, first: i64, panics: bool) {
     batch.zip(first..).for_each(|(event, value)| event.write(value, panics && value == last));
 }
 
-/// Records what a stage sees, and asserts that only the last event of a batch closes it.
+/// Records what a stage sees, and asserts that only the last event of a batch has the end-of-batch flag.
 #[derive(Clone, Default)]
 struct Witness {
     seen: Vec<(Sequence, i64)>,
     in_batch: bool,
     /// The sum of the announced batch sizes.
     announced: usize,
-    /// Holds the stage before its first event.
+    /// Blocks the stage before its first event.
     gate: Option<Gate>,
 }
 

@@ -10,7 +10,7 @@ use disruptor_pipeline::{
     BatchError, Builder, Closed, Sequence, TimedPublishError, TryBatchError, TryPublishError, disruptor,
 };
 
-/// The first sequence that can't be claimed: 2^60, less a reserve for refused claims.
+/// The first sequence that can't be claimed: 2^60, minus some headroom for refused claims.
 const END: Sequence = (1 << 60) - (1 << 50);
 
 const USED_UP: &str = "the pipeline is closed: it has used all of its 2^60 sequences; start a new pipeline";
@@ -258,7 +258,7 @@ fn built_stages_of_several_producers_begin_at_the_first_sequence_of_the_stream()
     });
 }
 
-/// The nearest possible sequence is used instead.
+/// An out-of-range start sequence is clamped to the nearest valid sequence.
 #[test]
 fn begin_at_clamps_sequences_that_do_not_exist() {
     for first in [i64::MIN, -1, i64::MAX, END + 1, 1 << 61] {

@@ -216,7 +216,7 @@ fn the_backlog_counts_from_the_slowest_last_stage() {
     });
 }
 
-/// The setting `overflow` works beside other settings, and for named pipelines.
+/// The setting `overflow` works together with other settings, and for named pipelines.
 #[test]
 fn the_overflow_setting_decides_what_offer_does() {
     disruptor! {

@@ -67,7 +67,7 @@ macro_rules! too_large {
             assert!(matches!(refused, Err(TryBatchError::TooLarge(told)) if told == error), "{refused:?}");
             let told = "is larger than the ring, which has";
             assert!(refused.expect_err("too large").to_string().contains(told));
-            // The second attempt comes when the ring is full, and gets the same error.
+            // The second attempt is made when the ring is full, and gets the same error.
             while producer.try_publish(|_| {}).is_ok() {}
         }
         assert_eq!(running.monitor().published(), $ring);
@@ -136,7 +136,7 @@ macro_rules! wrap_around_the_ring {
         gate.open();
         let (mut producer, running) = held!($producers, $ring, gate).spawn().expect("starts");
         let mut next = 0;
-        // Batches of each length begin at each slot of the ring.
+        // Tries every batch length at every starting slot.
         for round in 0..2 * ring {
             for count in 0..=ring {
                 let at = next as usize % ring;
@@ -211,7 +211,7 @@ impl Wait for PanickingWait {
     }
 }
 
-/// The wait panics at each slot of the ring, and for batches that wrap around its end.
+/// The wait strategy panics. This is tested at every slot of the ring, and for batches that wrap around.
 #[test]
 fn a_producer_goes_on_at_the_same_sequence_after_its_wait_panicked() {
     const RING: usize = 8;

@@ -59,7 +59,7 @@ macro_rules! time_out {
             assert_eq!(producer.publish_batch_within(LONG, 4, write).expect("room"), 4..8);
             assert_eq!(producer.publish_within(Duration::MAX, |event| *event = 8).expect("room"), 8);
             assert_eq!(producer.publish_within(LONG, |event| *event = 9).expect("room"), 9);
-            // The stage fails at 9, which ends the producer's wait.
+            // The stage fails at event 9, which ends the producer's wait.
             let closed = loop {
                 match producer.publish_within(LONG, |event| *event = 0) {
                     Ok(_) => {}
@@ -135,8 +135,8 @@ impl Wait for Parks {
     }
 }
 
-/// No other thread wakes the producer. It must wake at the call's timeout, whatever timeout its wait strategy
-/// requests.
+/// No other thread wakes the producer. It must wake at the call's timeout, regardless of the timeout that its
+/// wait strategy requests.
 #[test]
 fn a_parked_producer_wakes_at_its_time_limit() {
     for park in [None, Some(LONG), Some(Duration::from_millis(1))] {
@@ -154,7 +154,7 @@ fn a_parked_producer_wakes_at_its_time_limit() {
     }
 }
 
-/// The producer waits for three final stages in turn, and one timeout covers all three waits.
+/// The producer waits for three gating stages in turn, and one timeout covers all three waits.
 #[test]
 fn the_time_limit_covers_all_last_stages_together() {
     within("several gates", || {

@@ -77,7 +77,7 @@ fn a_translator_takes_up_to_six_arguments_of_any_type() {
                 *trade = Trade { sequence, price, quantity, buys };
             };
             producer.publish_with(three, (2, 3, true)).expect("open");
-            // Arguments may be moved or borrowed, and a translator may keep a state.
+            // Arguments may be moved or borrowed, and a translator may keep state.
             let mut calls = 0;
             let four = |trade: &mut Trade, _: Sequence, a: Box<u64>, b: &str, c: u64, d: u64| {
                 calls += 1;

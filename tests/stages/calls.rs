@@ -144,8 +144,9 @@ fn a_batch_that_wraps_around_the_ring_is_announced_and_closed_once() {
                 let handlers = running.join().expect("no stage fails");
                 assert_eq!((handlers.reads.events, handlers.writes.events), (18, 18));
                 if stringify!($producers) == "single" {
-                    // The batches have one, seven, three and seven events. A multi-producer publishes a batch
-                    // event by event, so the number of batches is deterministic only with a single producer.
+                    // The batches have one, seven, three and seven events. With several producers, a batch
+                    // may become visible event by event, so the number of batches is deterministic only with
+                    // a single producer.
                     assert_eq!(handlers.reads.batches, 4);
                 }
             })

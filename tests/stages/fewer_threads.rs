@@ -83,7 +83,7 @@ fn publish_all(_: usize, publish: &mut dyn FnMut(bool) -> bool) {
     }
 }
 
-/// Publishes 4,000 events, of which the write of every 13th panics and leaves a gap.
+/// Publishes 4,000 events. Every 13th write panics and leaves a gap.
 fn publish_with_gaps(_: usize, publish: &mut dyn FnMut(bool) -> bool) {
     for event in 0..4_000 {
         publish(event % 13 != 5);
@@ -164,7 +164,7 @@ with_each_number_of_threads! { one: 1 two: 2 three: 3 four: 4 five: 5 six: 6 sev
 fn the_run_plan_lists_the_stages_that_share_a_thread() {
     fn work(_: &u64, _: Sequence, _: bool) {}
     let (a, b, c, d) = (work, work, work, work);
-    // `c` follows a shard and `d` has a name of its own, so only `a + b` can share a thread.
+    // `c` follows a shard and `d` has its own thread name, so only `a + b` can share a thread.
     let pipeline = disruptor! {
         event: u64;
         threads: 5;

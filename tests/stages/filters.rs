@@ -8,7 +8,7 @@ use disruptor_pipeline::{
 };
 
 /// Records the events that a stage sees. Asserts that each batch has the announced size and that its last
-/// event closes it.
+/// event has the end-of-batch flag.
 #[derive(Clone, Default)]
 struct Seen {
     events: Arc<Mutex<Vec<Sequence>>>,
@@ -36,8 +36,8 @@ impl Handler<i64> for Seen {
     }
 }
 
-/// Publishes events whose value is their sequence, and joins the pipeline. The gate holds the first event, so
-/// that the rest of the first ring is one batch.
+/// Publishes events whose value is their sequence, and joins the pipeline. The gate blocks the stage at the
+/// first event, so that the rest of the first lap forms one batch.
 macro_rules! publish {
     ($events:expr, $gate:expr, $pipeline:expr) => {{
         let (mut producer, running) = $pipeline.spawn().expect("starts");
@@ -194,7 +194,8 @@ fn a_retry_decides_again_which_events_are_withheld() {
                         tries = 1;
                         Err("not yet")
                     }
-                    // The first try withholds 2 and 4, the second one 3 and 4.
+                    // The first attempt withholds events 2 and 4. The second attempt withholds events 3 and
+                    // 4.
                     2 if tries == 0 => Ok(Filter::Withhold),
                     3 if tries == 1 => Ok(Filter::Withhold),
                     4 => Ok(Filter::Withhold),
@@ -246,7 +247,7 @@ fn filter(every: i64, seen: &Seen) -> impl FnMut(Sequence) -> Filter + use<> {
     }
 }
 
-/// `b` and `c` run side by side after `a`; `d` waits for both.
+/// `b` and `c` run in parallel after `a`; `d` waits for both.
 #[test]
 fn parallel_filters_do_not_affect_each_other_and_a_later_stage_sees_what_both_pass() {
     within("a diamond", || {

@@ -18,8 +18,8 @@ const FAILS_AT: Sequence = 11;
 /// The number of events that fit into the ring once a stage has failed at `FAILS_AT`.
 const CAPACITY: i64 = FAILS_AT + RING;
 
-/// The stages of `a + b -> (c, d + e) -> f`: name, stages before it, and stages that can't continue without
-/// it.
+/// The stages of `a + b -> (c, d + e) -> f`. Each entry has the stage's name, its upstream stages, and the
+/// stages that can't continue if it fails.
 const STAGES: [(&str, &[usize], &[usize]); 6] = [
     ("a", &[], &[1, 2, 3, 4, 5]),
     ("b", &[0], &[2, 3, 4, 5]),
@@ -225,7 +225,7 @@ fn a_fused_stage_has_its_own_life_cycle_batch_limit_and_error_policy() {
         let handlers = running.join().expect("no failure is left");
         let calls = "start, batch of 1, 0., batch of 3, 1, 2, 4., batch of 3, 5, 6, 7., stop";
         assert_eq!(handlers.first.calls.join(", "), calls);
-        // Each retry begins the batch again.
+        // Each retry restarts the batch.
         let calls = "start, batch of 1, 0., batch of 3, 1, 2, batch of 3, 1, 2, 4., batch of 3, 1, 2, 4., \
                      batch of 3, 5, 6, 7., stop";
         assert_eq!(handlers.second.calls.join(", "), calls);

@@ -1,5 +1,5 @@
-//! Stages that publish into their own ring: they may publish if a slot is free or becomes free, and get an
-//! error if they would wait for themselves.
+//! Tests stages that publish into their own ring. Publishing succeeds if a slot is free or becomes free. It
+//! fails if the stage would have to wait for itself.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
@@ -85,7 +85,8 @@ fn a_stage_that_fills_its_own_ring_also_ends_the_producers_that_wait_after_it() 
         for _ in 0..4 {
             feeder.publish(|event| *event = 1).expect("there is room");
         }
-        // These producers wait for a free slot. Their claims are before and after the stage's claim.
+        // These producers wait for a free slot. Some of their claims precede the stage's claim, and some
+        // follow it.
         let waiting: Vec<_> = (0..3)
             .map(|_| {
                 let mut producer = producer.clone();
@@ -115,8 +116,8 @@ fn a_stage_may_publish_to_its_own_ring_when_only_other_stages_block_it() {
         let fast = move |event: &u64, sequence: Sequence, _: bool| {
             if sequence == 4 {
                 assert_eq!(*event, 0);
-                // Only `slow`, which is still at 0, blocks this claim. This stage has already passed the slot
-                // that the claim needs.
+                // Only `slow`, which is still at sequence 0, blocks this claim. This stage has already passed
+                // the slot that the claim needs.
                 let sequence = take.recv().expect("it is given")().expect("there will be room");
                 assert_eq!(sequence, 5);
             }

@@ -14,7 +14,7 @@ struct ReleasingHandler {
     first_gate: Gate,
     middle_gate: Gate,
     releases: Vec<Sequence>,
-    /// The sequence that waits at `middle_gate`.
+    /// The sequence at which the handler blocks on `middle_gate`.
     waits_at: Sequence,
     /// The sequences that fail, with the number of failures left for each.
     fails: Arc<Mutex<Vec<(Sequence, u32)>>>,
@@ -85,8 +85,8 @@ impl HandlerMut<i64> for ReleasingHandler {
     }
 }
 
-/// Runs `work -> after` in a ring of 8 in which the events 1 to 7 are one batch. `work` releases them up to 3
-/// and waits at 5.
+/// Runs `work -> after` in a ring of 8 in which the events 1 to 7 are one batch. `work` releases the events
+/// up to 3, and blocks at event 5.
 macro_rules! release_early {
     ($producers:ident, $slow:ident, $($work:tt)*) => {
         within(concat!("half way: ", stringify!($($work)*)), || {
@@ -371,7 +371,7 @@ macro_rules! six_events {
     };
 }
 
-/// The handler is told of a new batch, which has only the events that were not released.
+/// The handler is notified of a new batch, which has only the events that were not released.
 #[test]
 fn a_retry_does_not_repeat_released_events() {
     let (calls, after, failure) = six_events!(ReleasingHandler::failing(&[2], &[(4, 2)]), retry(2));

@@ -1,4 +1,4 @@
-//! Shards (`[work; 4]`): each event goes to exactly one worker, in turn or by a key.
+//! Shards (`[work; 4]`): each event goes to exactly one worker, round-robin or by key.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};

@@ -94,7 +94,7 @@ fn stage(report: Sender<Histogram<u64>>) -> Result<(), Box<dyn Error>> {
 
 type Measure = fn(Sender<Histogram<u64>>) -> Result<(), Box<dyn Error>>;
 
-/// Prints the percentiles, each as the median over all rounds and for the best round.
+/// Prints the percentiles, both as the median over all rounds and for the best round.
 pub(crate) fn measure(rounds: usize) -> Result<(), Box<dyn Error>> {
     println!("latency at {} M messages a second, µs: median of the rounds, best", RATE / 1_000_000);
     let contenders: [(&str, Measure); 2] = [("pipeline of `Builder`", stage), ("agents in memory", agent)];

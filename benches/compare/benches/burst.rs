@@ -1,7 +1,7 @@
 //! Bursts from one thread to another: `cargo bench --bench burst`, in this directory.
 //!
 //! A sample publishes a burst and waits until its last event is handled. The contenders are this project,
-//! disruptor-rs and a channel, and all of them pass on the same numbers.
+//! disruptor-rs and a channel, and all of them transfer the same numbers.
 
 use std::hint::spin_loop;
 use std::sync::Arc;

@@ -48,7 +48,8 @@ pub(crate) enum Load {
 }
 
 /// All contenders.
-// This is a static because every program that uses a constant would compile all contenders again.
+// This is a `static` rather than a `const`, because a `const` would make every program that uses it recompile
+// all contenders.
 pub static CONTENDERS: &[Contender] = &[
     Contender {
         name: "disruptor!",

@@ -22,7 +22,7 @@ use crate::Outcome;
 use crate::shape::{Hint, Pause, Shape, Waiting, Yield, YieldLater};
 use crate::work::{BATCH, Value};
 
-/// A wait that spins for a moment, and then yields.
+/// A wait strategy that spins briefly, and then yields.
 #[derive(Clone, Copy)]
 pub(crate) struct Yielding;
 
@@ -59,7 +59,7 @@ pub(crate) fn run(shape: Shape, events: i64, wait: Waiting) -> Outcome {
     }
 }
 
-/// `pause` is the wait of pollers.
+/// `pause` is how pollers wait.
 fn with<W: WaitStrategy + 'static, P: Pause>(shape: Shape, events: i64, wait: W, pause: P) -> Outcome {
     match shape {
         Shape::Unicast | Shape::Translator => single::unicast::<1, W>(events, wait),
@@ -82,7 +82,7 @@ fn with<W: WaitStrategy + 'static, P: Pause>(shape: Shape, events: i64, wait: W,
 /// Sends a stage's result, and the time of its last event.
 type Last = Sender<(i64, Instant)>;
 
-/// The result of a stage. It is sent when the stage has ended, because its handler is dropped then.
+/// The result of a stage. It is sent when the handler is dropped, which happens when the stage ends.
 struct Report {
     result: i64,
     last: Last,

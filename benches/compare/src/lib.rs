@@ -67,8 +67,8 @@ const MAX_EVENTS: i64 = 1 << 40;
 /// last stage has handled the last event. If `wait` is `None`, the contender uses its default wait strategy.
 ///
 /// # Errors
-/// Returns an error message if the contender doesn't exist, lacks the shape or the wait, or gets a wrong
-/// result, or if `events` is out of range.
+/// Returns an error message if the contender doesn't exist, doesn't support the shape or the wait strategy,
+/// or gets a wrong result, or if `events` is out of range.
 pub fn run(contender: &str, shape: Shape, events: i64, wait: Option<Waiting>) -> Outcome {
     let (found, wait) = find(contender, wait)?;
     if !found.shapes.contains(&shape) {
@@ -90,20 +90,20 @@ pub fn apart(events: i64, producers: i64) -> Outcome {
 /// Measures the latencies of `events` round trips over two rings, with a pause of a microsecond before each.
 ///
 /// # Errors
-/// Returns an error message if the contender doesn't exist, lacks the wait, or returns a wrong number, or if
-/// `events` is out of range.
+/// Returns an error message if the contender doesn't exist, doesn't support the wait strategy, or returns a
+/// wrong number, or if `events` is out of range.
 pub fn ping_pong(contender: &str, events: i64, wait: Option<Waiting>) -> Result<Latencies, String> {
     let (found, wait) = find(contender, wait)?;
     in_range("round trips", events, MAX_EVENTS)?;
     measure(found, Load::PingPong(events), wait)
 }
 
-/// Measures the latencies of `rate` events a second over one ring, for this many seconds. The events come
+/// Measures the latencies of `rate` events a second over one ring, for this many seconds. The events are sent
 /// whether or not earlier ones are handled.
 ///
 /// # Errors
-/// Returns an error message if the contender doesn't exist, lacks the wait, or changes the order of the
-/// events, or if a number is out of range.
+/// Returns an error message if the contender doesn't exist, doesn't support the wait strategy, or changes the
+/// order of the events, or if a number is out of range.
 pub fn load(contender: &str, rate: i64, seconds: i64, wait: Option<Waiting>) -> Result<Latencies, String> {
     let (found, wait) = find(contender, wait)?;
     in_range("events a second", rate, 1_000_000_000)?;

@@ -1,11 +1,12 @@
-//! The shapes, which follow LMAX's performance tests, with the sizes of their rings, and the waits.
+//! The benchmark shapes, their ring sizes, and the wait strategies. The shapes follow LMAX's performance
+//! tests.
 
 use std::fmt;
 use std::hint;
 use std::str::FromStr;
 use std::thread;
 
-/// A topology with its ring, its events and its work. The names are short forms of those of LMAX's tests.
+/// A topology with its ring, its events and its work. The names are abbreviations of LMAX's test names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One producer, and one stage that adds up the events.
@@ -29,9 +30,9 @@ pub enum Shape {
     RawBatch,
     /// Three stages in a row. Each stage uses the previous stage's result.
     Pipeline,
-    /// Two stages side by side, and a third that needs the results of both.
+    /// Two stages in parallel, and a third that needs the results of both.
     Diamond,
-    /// Three stages side by side, each with its own result.
+    /// Three stages in parallel, each with its own result.
     Multicast,
     /// Three producers, and one stage that adds up the events.
     Sequencer,
@@ -160,8 +161,8 @@ pub(crate) struct Hint;
 #[derive(Clone, Copy)]
 pub(crate) struct Yield;
 
-/// [`Waiting::Yielding`] for latencies. It yields only after a hundred polls, as LMAX's wait of this name
-/// does.
+/// [`Waiting::Yielding`] for latencies. It yields only after a hundred polls, like LMAX's
+/// `YieldingWaitStrategy`.
 #[derive(Clone, Copy)]
 pub(crate) struct YieldLater;
 

@@ -25,7 +25,7 @@ fn needs_two_processors(outcome: &Result<std::time::Duration, String>) -> bool {
     outcome.as_ref().is_err_and(|error| error.contains("two processors are needed"))
 }
 
-/// The runs have one event, and a number of events that is not a multiple of the batch.
+/// Runs each shape with a single event, and with an event count that isn't a multiple of the batch size.
 #[test]
 fn every_contender_does_every_shape() {
     for contender in CONTENDERS {
@@ -61,7 +61,7 @@ fn rings_are_reused() {
 fn every_contender_measures_latencies() {
     for contender in CONTENDERS.iter().filter(|contender| contender.has_latencies()) {
         let there_and_back = compare::ping_pong(contender.name, 200, None).expect(contender.name);
-        // The correction adds the latencies of delayed events.
+        // The correction for coordinated omission adds samples for delayed events.
         assert!(there_and_back.count() >= 200, "{}", contender.name);
         let load = compare::load(contender.name, 20_000, 1, None).expect(contender.name);
         assert_eq!(load.count(), 20_000, "{}", contender.name);

@@ -1,4 +1,5 @@
-//! Tests of the program `growth`: every contender runs along every dimension, and a wrong result fails.
+//! Tests of the program `growth`: every contender must run for every dimension, and a wrong result must make
+//! the program fail.
 
 #[path = "../../../examples/throughput/numbers.rs"]
 mod numbers;

@@ -71,8 +71,8 @@ fn wait_for(mut release: PipeReader) {
     release.read_exact(&mut [0]).expect("the main thread writes");
 }
 
-/// Runs two pipelines of the kind that `$declared` declares. `$held` holds their stages, and one stage adds
-/// all events to `$total`.
+/// Runs two instances of the pipeline `$declared`. `$held` blocks their stages, and one stage adds all events
+/// to `$total`.
 macro_rules! counted_twice {
     (|$held:ident, $total:ident| $declared:expr) => {{
         let start = |events: u64| {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::counts::Figure;
 
-/// The growth of a result that is allowed, in percent.
+/// The allowed increase of a result over the baseline, in percent.
 pub const TOLERANCE: f64 = 3.0;
 
 /// An allowance for floating-point rounding, on top of the tolerance.
@@ -121,7 +121,7 @@ const END: &str = "<!-- end of counted instructions -->\n";
 /// Returns the page with this table inserted between its markers.
 ///
 /// # Errors
-/// Returns an error message if the page has no marks.
+/// Returns an error message if the page has no markers.
 pub fn with_table(page: &str, table: &str) -> Result<String, String> {
     let parts = page.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let Some((before, after)) = parts else {

@@ -30,7 +30,7 @@ fn figure(name: &str, counts: &[Counts], events: u64) -> Result<f64, String> {
         return Err(format!("`{name}` is not a measure: add it to src/measures.rs"));
     };
     if let Counted::Batches([(small, fewer), (large, more)]) = counted {
-        // For n events, the first measure has n / fewer batches, and the second has n / more.
+        // For n events, the first measurement has `n / fewer` batches, and the second has `n / more` batches.
         let beside = figure(small, counts, events)? - figure(large, counts, events)?;
         let batch = beside / (1.0 / f64::from(*fewer) - 1.0 / f64::from(*more));
         return if batch > 0.0 {

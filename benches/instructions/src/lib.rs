@@ -1,5 +1,5 @@
-//! Counted instructions of the hot path: the measures, their results and the baseline. The benches in
-//! `hot_path` count, and `check` compares.
+//! Instruction counts of the hot path: the measurements, their results and the baseline. The benches in
+//! `hot_path` count the instructions, and `check` compares the counts with the baseline.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! The measures. Each has the name of its bench.
+//! The measurements. Each is named after its bench.
 
-/// A measure: how many instructions something takes.
+/// A measurement of how many instructions an operation takes.
 #[derive(Debug)]
 pub struct Measure {
     /// The name of the bench that counts it.
@@ -9,11 +9,11 @@ pub struct Measure {
     pub each: &'static str,
     /// What is counted.
     pub what: &'static str,
-    /// How the counts become a result.
+    /// How the result is computed from the counts.
     pub counted: Counted,
 }
 
-/// How the counts of a bench become a result.
+/// How a result is computed from the counts of a bench.
 #[derive(Clone, Copy, Debug)]
 pub enum Counted {
     /// The mean of all counted instructions. The bench does the same thing [`EVENTS`](crate::EVENTS) times.
@@ -21,7 +21,7 @@ pub enum Counted {
     /// The difference between the counts of two threads. Threads are numbered from 1, the main thread. The
     /// second thread has handled [`EVENTS`](crate::EVENTS) more events than the first.
     Threads(usize, usize),
-    /// The cost of a batch without its events, derived from two per-event measures with these batch sizes.
+    /// The fixed overhead of a batch, derived from two per-event measurements with these batch sizes.
     Batches([(&'static str, u32); 2]),
 }
 

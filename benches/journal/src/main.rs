@@ -80,7 +80,7 @@ fn main() -> Outcome<()> {
     let only = arguments.next().unwrap_or_default();
     let scratch = tempfile::tempdir_in(directory)?;
     let measures: Vec<_> = MEASURES.iter().filter(|(name, _)| name.contains(&only)).collect();
-    // For each measure and each round: the result, and the share of the machine that others used.
+    // For each measurement and round, the result and the share of CPU time that other processes used.
     let mut figures = vec![Vec::new(); measures.len()];
     for round in 0..rounds {
         for ((name, measure), figures) in measures.iter().zip(&mut figures) {

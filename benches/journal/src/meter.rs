@@ -83,7 +83,7 @@ impl Processors {
         Ok(Self { at: Instant::now(), busy, own: processor() })
     }
 
-    /// Returns the share of all processors that other processes have used since then, from 0 to 1.
+    /// Returns the share of total CPU time that other processes have used since this reading, from 0 to 1.
     pub fn others(&self) -> Outcome<f64> {
         let now = Self::now()?;
         let busy = (now.busy - self.busy) as f64 / 100.0;

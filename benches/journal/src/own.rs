@@ -168,7 +168,7 @@ pub fn replay(place: &Path) -> Outcome<Figure> {
     Ok(figure)
 }
 
-/// Measures how many milliseconds it takes until a new journal can take its first event.
+/// Measures how many milliseconds it takes until a new journal can accept its first event.
 pub fn opened(place: &Path) -> Outcome<Figure> {
     let meter = Meter::start();
     let journal = Journal::open(place.join("journal"))?;

@@ -37,7 +37,7 @@ pub fn okaywal<const THREADS: usize>(place: &Path) -> Outcome<Figure> {
     Ok(meter.rate(events.into_inner()))
 }
 
-/// redb with a transaction for each batch. It takes one writer at a time.
+/// redb with a transaction for each batch. redb allows only one writer at a time.
 pub fn redb(place: &Path) -> Outcome<Figure> {
     transactions(place, 1, |_| Durability::Immediate)
 }

@@ -25,7 +25,7 @@ fn open(place: &Path) -> Outcome<Stream> {
 pub fn in_flight(place: &Path) -> Outcome<Figure> {
     let stream = open(place)?;
     let mut publisher = stream.publisher();
-    // As in the journal benchmark, segments have reached their full size by then.
+    // As in the journal benchmark, segments have reached their full size when the measurement starts.
     let length = |id: u64| {
         let segment = place.join("stream/journal").join(format!("{id:020}.segment"));
         segment.metadata().map_or(0, |file| file.len())
@@ -121,8 +121,8 @@ pub fn replayed(place: &Path) -> Outcome<Figure> {
     Ok(figure)
 }
 
-/// Measures the time from the end of a publisher's wait until a live consumer has the event. Returns the
-/// median in microseconds.
+/// Measures the time from a publisher's ack until a live consumer receives the event. Returns the median in
+/// microseconds.
 pub fn live(place: &Path) -> Outcome<Figure> {
     const EVENTS: usize = 500;
     let stream = open(place)?;

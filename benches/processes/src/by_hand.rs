@@ -67,7 +67,7 @@ impl Writer<'_> {
         if self.next == self.limit {
             self.wait();
         }
-        // SAFETY: every reader has left the slot, and none reads it before the cursor moves.
+        // SAFETY: every reader has finished with the slot, and none reads it before the cursor moves.
         unsafe {
             let slot = &mut *self.ring.slots[self.next as usize % SLOTS].0.get();
             (slot[0], slot[7]) = (number, !number);

@@ -58,7 +58,7 @@ fn read(subscriber: &Subscriber<ipc::Service, Event, ()>, number: u64, yields: b
     }
 }
 
-/// `iceoryx2` with a buffer as long as the others' ring.
+/// `iceoryx2` with a buffer of the same size as the other contenders' rings.
 pub(crate) struct Iceoryx2;
 
 impl Contender for Iceoryx2 {

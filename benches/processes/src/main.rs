@@ -6,7 +6,7 @@
 //! cargo run --release -- 5 ping-pong      # of one
 //! ```
 //!
-//! Prints the median of each result, and the median of the ratios of `own` to the others.
+//! Prints the median of each result, and the median ratio of `own` to each other contender.
 
 #[path = "../../../disruptor-ipc/examples/processes/own.rs"]
 mod own;

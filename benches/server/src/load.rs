@@ -49,7 +49,7 @@ pub(crate) fn batches(target: &Target) -> Outcome<Option<f64>> {
     closed_loop(target, 4, 1000, SLICE).map(|rate| Some(rate / 1e3))
 }
 
-/// Clients that each publish `batch` events, wait for the response, and continue: events/s.
+/// Runs clients that each publish `batch` events, wait for the response, and repeat. Returns events/s.
 fn closed_loop(target: &Target, clients: usize, batch: usize, limit: Duration) -> Outcome<f64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request: &'static [u8] = target.publish(batch, now()).leak();
@@ -234,7 +234,7 @@ pub(crate) fn live_late_without_pauses(target: &Target) -> Outcome<Option<f64>> 
     Ok(Some(quantile(times, 0.99)))
 }
 
-/// Reads the first million events: M events/s.
+/// Reads the first million events. Returns M events/s.
 pub(crate) fn replay(target: &Target) -> Outcome<Option<f64>> {
     let mut stream = target.connect()?;
     let mut part = vec![0; 256 << 10];

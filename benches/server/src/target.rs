@@ -131,7 +131,7 @@ impl Target {
         Ok(line.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
     }
 
-    /// Returns the CPU time that the process has taken, in clock ticks of 10 ms.
+    /// Returns the CPU time that the process has used, in clock ticks of 10 ms.
     pub(crate) fn processor(&self) -> Outcome<u64> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.process.id()))?;
         let after_name = stat.rsplit_once(')').ok_or("no name")?.1;

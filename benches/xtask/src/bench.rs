@@ -54,7 +54,7 @@ impl Bench<'_> {
                 Part::Throughput => self.put(&mut figures.throughput, self.throughput()?),
                 Part::Threads => self.put(&mut figures.threads, self.threads()?),
                 Part::Growth => self.put(&mut figures.growth, self.growth()?),
-                // These sections are written as a whole.
+                // These sections are always replaced as a whole.
                 Part::Latency | Part::Memory if self.options.write && !self.options.only.is_empty() => {}
                 Part::Latency => figures.latency = self.latency(figures.throughput.as_ref())?,
                 Part::Memory => figures.memory = self.memory()?,

@@ -12,7 +12,7 @@ use std::fmt::Write;
 use crate::contenders::place;
 
 /// A colour for each contender, bright enough for dark pages and dark enough for white ones. They follow the
-/// palette of Okabe and Ito for colour-blind readers. The marks differ, too.
+/// palette of Okabe and Ito for colour-blind readers. Each contender also has its own marker shape.
 const COLOURS: [&str; 11] = [
     "#d55e00", "#e69f00", "#a0522d", "#808080", "#0072b2", "#56b4e9", "#009e73", "#a565c9", "#cc79a7",
     "#b58900", "#6b8e23",

@@ -14,7 +14,7 @@ const OWN_SPIN: &str = "disruptor!-spin";
 pub(crate) const OWN_APART: &str = "disruptor!-apart";
 /// The hand-written loops.
 pub(crate) const LIMIT: &str = "limit";
-/// Loops whose producer checks for room for each event.
+/// Hand-written loops whose producer checks for room before each event.
 const LIMIT_BY_CALLS: &str = "limit-by-calls";
 /// LMAX's Disruptor in Java.
 pub(crate) const LMAX: &str = "lmax";
@@ -25,7 +25,7 @@ pub(crate) const DISRUPTOR_RS_SPIN: &str = "disruptor-rs-spin";
 /// rtrb, whose queues support only one producer.
 pub(crate) const RTRB: &str = "rtrb";
 
-/// Whether a contender is this project in one of its forms.
+/// Whether a contender is a variant of this project.
 pub(crate) fn is_own(contender: &str) -> bool {
     [OWN, OWN_SPIN, OWN_APART].contains(&contender)
 }
@@ -45,7 +45,7 @@ const ORDER: [&str; 11] = [
     RTRB,
 ];
 
-/// The place of a contender in tables.
+/// The position of a contender in tables.
 pub(crate) fn place(contender: &str) -> usize {
     ORDER.iter().position(|known| *known == contender).unwrap_or(ORDER.len())
 }

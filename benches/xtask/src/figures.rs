@@ -1,8 +1,8 @@
-//! The figures in `docs/reference/benchmarks/figures.json`, from which the page is drawn.
+//! The benchmark results in `docs/reference/benchmarks/figures.json`, from which the page is generated.
 
 use serde::{Deserialize, Serialize};
 
-/// All figures. Each section was measured under its own conditions.
+/// All benchmark results. Each section was measured under its own conditions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Figures {
     /// LMAX's shapes.
@@ -35,7 +35,7 @@ pub(crate) struct Anew {
 }
 
 impl Section {
-    /// Replaces the figures of the shapes that `later` has.
+    /// Replaces the results of every shape that `later` has measured again.
     pub(crate) fn renew(&mut self, later: Self) {
         let mut groups: Vec<String> = later.series.iter().map(|series| series.group.clone()).collect();
         groups.dedup();
@@ -184,7 +184,7 @@ pub(crate) struct Conditions {
     /// `None` if there is only one core, or core-to-core latency doesn't matter.
     pub(crate) line: Option<Line>,
     pub(crate) others: Others,
-    /// Contenders that took no part, with the reason.
+    /// Contenders that weren't run, with the reason.
     pub(crate) absent: Vec<(String, String)>,
 }
 
@@ -194,9 +194,9 @@ pub(crate) struct Line {
     pub(crate) least: f64,
     pub(crate) median: f64,
     pub(crate) most: f64,
-    /// Processes that were run again, because the cores had been moved meanwhile.
+    /// The number of runs that were repeated because the hypervisor moved the virtual cores.
     pub(crate) again: usize,
-    /// Processes whose results were kept although the cores had been moved.
+    /// The number of runs whose results were kept although the hypervisor moved the virtual cores.
     pub(crate) elsewhere: usize,
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::process::{Ended, run};
 
-/// The path in Debian's package `libdisruptor-java`. The variable `DISRUPTOR_JAR` names another.
+/// The path in Debian's package `libdisruptor-java`. The environment variable `DISRUPTOR_JAR` overrides it.
 const JAR: &str = "/usr/share/java/disruptor.jar";
 /// The sources in `benches/lmax/`.
 const FILES: [&str; 6] =

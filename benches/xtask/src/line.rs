@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use core_affinity::CoreId;
 
-/// Times this many round trips together, and repeats that `TIMES` times, within `LIMIT`.
+/// The number of round trips per timed sample. The benchmark takes `TIMES` samples, or fewer if `LIMIT`
+/// expires.
 const TRIPS: u64 = 250;
 const TIMES: u64 = 40;
 const LIMIT: Duration = Duration::from_secs(1);

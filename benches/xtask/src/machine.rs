@@ -9,7 +9,7 @@ use crate::page::{CHARTS, PAGE};
 
 /// Describes this machine, and the commit of the tree at `root`.
 pub(crate) fn describe(root: &Path, lmax: Option<String>) -> Machine {
-    // The page and its figures are not part of what is measured.
+    // Ignore changes to the page and its results, because they don't affect the measurements.
     let but_the_page = [format!(":!{PAGE}"), format!(":!{CHARTS}")];
     let status = ["status", "--porcelain", "--", "."];
     let dirty = said(Command::new("git").arg("-C").arg(root).args(status).args(but_the_page));

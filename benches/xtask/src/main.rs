@@ -1,9 +1,8 @@
-//! `cargo xtask bench`: one command that measures this project beside its peers, and writes
-//! `docs/reference/benchmarks.md`.
+//! `cargo xtask bench`: benchmarks this project against its peers, and writes `docs/reference/benchmarks.md`.
 //!
 //! It builds `benches/compare` and, if Java and LMAX's library are installed, `benches/lmax`, and runs them
-//! as processes in interleaved rounds. The page and its charts are drawn only from the figures in
-//! `docs/reference/benchmarks/figures.json`; `cargo xtask report` draws them again without measuring.
+//! as processes in interleaved rounds. The page and its charts are generated only from the results in
+//! `docs/reference/benchmarks/figures.json`. `cargo xtask report` regenerates them without measuring.
 
 mod bench;
 mod chart;
@@ -61,7 +60,7 @@ fn bench(root: &Path, options: &Options) -> Result<(), String> {
     }
     let lmax = contenders.java.as_ref().ok().map(|java| java.version.clone());
     let bench = Bench { options, contenders: &contenders, machine: machine::describe(root, lmax) };
-    // Sections that are not measured now keep their figures and conditions.
+    // Sections that are not measured now keep their previous results and conditions.
     let mut figures = if options.write { kept(root)?.unwrap_or_default() } else { Figures::default() };
     bench.measure(&mut figures)?;
     if options.write {
@@ -95,7 +94,7 @@ fn report(root: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The figures that the page is drawn from, if there are any.
+/// The stored results from which the page is generated, if there are any.
 fn kept(root: &Path) -> Result<Option<Figures>, String> {
     let place = root.join(page::FIGURES);
     match fs::read_to_string(&place) {

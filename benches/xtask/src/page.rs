@@ -94,13 +94,13 @@ pub(crate) fn tables(figures: &Figures) -> String {
 
 const NOT_MEASURED: &str = "Not measured yet";
 
-/// Stands in for the figures of a section that was not measured.
+/// The placeholder text for a section that wasn't measured.
 fn not_measured(section: &str) -> Piece {
     let text = format!("{NOT_MEASURED}: `cargo xtask bench --sections {section}`.\n");
     Piece { text, charts: Vec::new() }
 }
 
-/// The contenders of a table, each once, in the order of all tables.
+/// The distinct contenders of a table, in the order that all tables use.
 fn contenders<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
     let mut contenders: Vec<&str> = names.into_iter().collect();
     contenders.sort_by_key(|contender| (place(contender), *contender));

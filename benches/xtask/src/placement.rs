@@ -23,7 +23,7 @@ const OFTEN: usize = MANY / 10;
 const APART: u32 = 3;
 /// The pause between two measurements. The hypervisor moves only cores that idle.
 const IDLE: Duration = Duration::from_millis(150);
-/// The maximum wait for the usual placement to return, provided that the previous wait succeeded.
+/// The maximum wait for the usual placement to return, unless an earlier wait has timed out.
 const MAX_SETTLE_TIME: Duration = Duration::from_secs(20);
 /// The maximum number of attempts for a run.
 const MAX_ATTEMPTS: u32 = 4;
@@ -103,8 +103,8 @@ impl Placement {
         })
     }
 
-    /// Calls `run` with the cores in their usual placement, if possible. A result that `counts` accepts is
-    /// final, even if the cores were moved.
+    /// Calls `run` with the cores in their usual placement, if possible. If `counts` returns true for a
+    /// result, the run isn't repeated, even if the cores were moved.
     pub(crate) fn run<T>(&mut self, mut run: impl FnMut() -> T, counts: impl Fn(&T) -> bool) -> T {
         let mut tries = 1;
         loop {

@@ -1,8 +1,8 @@
-//! What is measured, and the aims that it is compared with.
+//! What is measured, and the targets that the results are compared with.
 
 use crate::options::Part;
 
-/// An aim of the project: the ratio of its best round to the peer's.
+/// A performance target, expressed as the ratio of this project's best round to the peer's.
 pub(crate) struct Aim {
     pub(crate) shape: &'static str,
     pub(crate) lmax: f64,
@@ -103,7 +103,7 @@ pub(crate) struct Crowd {
     /// Its name in the program `growth`.
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
-    /// Threads that the dimension doesn't count.
+    /// The number of threads in addition to those that the dimension varies.
     pub(crate) others: u64,
 }
 
@@ -119,8 +119,8 @@ pub(crate) const CROWDS: [Crowd; 4] = [
     Crowd { name: "producers", title: "Sequencer: all threads but one publish", others: 1 },
 ];
 
-/// Shapes whose peak memory is measured: a large ring, three small ones or a queue for each edge, several
-/// producers, and events of 16 KiB.
+/// The shapes whose peak memory is measured. They cover a large ring, several stages (with small rings, or a
+/// queue per edge), several producers, and 16 KiB events.
 pub(crate) const MEMORY: [&str; 4] = ["unicast", "diamond", "sequencer", "long-array"];
 
 /// Enough events for three producers to fill a 65,536-slot queue each. More events don't increase memory use.

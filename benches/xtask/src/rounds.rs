@@ -11,7 +11,7 @@ use crate::statistics::{best, rotated};
 /// A contender that times out in this many rounds isn't started again in that shape.
 const MAX_TIMEOUTS: usize = 2;
 
-/// A turn starts no further run once its runs have taken this long.
+/// Once a contender's runs in a round have taken this long, no further run is started in that round.
 const TURN_BUDGET: Duration = Duration::from_secs(3);
 
 /// One contender in one shape.
@@ -20,7 +20,7 @@ pub(crate) struct Case {
     pub(crate) value: u64,
     pub(crate) contender: String,
     pub(crate) events: u64,
-    /// Factor for the timeout. A process that warms up first needs more.
+    /// Factor for the timeout. A process that warms up first needs a longer timeout.
     pub(crate) patience: u32,
     /// The number of runs per turn, of which the best counts. Slow contenders get fewer runs.
     pub(crate) runs: usize,
@@ -62,7 +62,7 @@ pub(crate) fn measure(
     series
 }
 
-/// The turn of a contender in a round.
+/// Runs one contender's turn in a round.
 fn turn(case: &Case, limit: Duration, placement: &mut Placement) -> Reading {
     let (mut readings, mut spent) = (Vec::new(), Duration::ZERO);
     while readings.len() < case.runs && spent < TURN_BUDGET {

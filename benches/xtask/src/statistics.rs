@@ -18,13 +18,13 @@ pub(crate) fn rotated(count: usize, round: usize) -> impl Iterator<Item = usize>
     (0..count).map(move |place| (place + round) % count)
 }
 
-/// The highest rate of the rounds, or, if every round timed out, the highest bound.
+/// The highest rate of all rounds. If every round timed out, this is the highest upper bound.
 pub(crate) fn best(readings: &[Reading]) -> Option<Reading> {
     let highest = |pick: fn(&Reading) -> Option<f64>| readings.iter().filter_map(pick).max_by(f64::total_cmp);
     highest(Reading::rate).map(Reading::Rate).or_else(|| highest(Reading::bound).map(Reading::Below))
 }
 
-/// The better of two contenders in each round, for peers that run with two kinds of wait.
+/// The better of two readings in each round, for peers that run with two wait strategies.
 pub(crate) fn better(a: &[Reading], b: &[Reading]) -> Vec<Reading> {
     let rounds = a.len().max(b.len());
     let at = |readings: &[Reading], round: usize| readings.get(round).cloned().unwrap_or(Reading::Skipped);
@@ -114,8 +114,8 @@ mod tests {
             ratio(&own, &collapsed),
             Some(Ratio { best: 60.0, median: 40.0, at_least: true, median_at_least: true })
         );
-        // The peer times out in one of three rounds. That round's ratio is 20 in the first case, which isn't
-        // the median, and 3 in the second case, which is.
+        // The peer times out in one of three rounds. In the first case, that round's ratio is 20 and isn't
+        // the median. In the second case, it is 3 and is the median.
         for (bound, median, median_at_least) in [(1.5, 10.0, false), (10.0, 3.0, true)] {
             let sometimes = [Rate(1.0), Below(bound), Rate(20.0)];
             let expected = Ratio { best: 1.5, median, at_least: false, median_at_least };

@@ -11,7 +11,7 @@ use crate::figures::Others;
 
 /// Clock ticks per second in `/proc` (`USER_HZ`): 100 on all common Linux systems.
 const TICKS: f64 = 100.0;
-/// Processes below this share of a core are not named.
+/// Processes below this share of a core aren't listed by name.
 const NAMED: f64 = 0.02;
 
 /// The counters at one moment.
@@ -60,7 +60,7 @@ impl Usage {
     }
 }
 
-/// The ticks in which the machine was busy, and those that the hypervisor withheld.
+/// The ticks in which the machine was busy, and the ticks stolen by the hypervisor.
 fn machine(stat: &str) -> (u64, u64) {
     let line = stat.lines().next().unwrap_or_default();
     let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|ticks| ticks.parse().ok()).collect();

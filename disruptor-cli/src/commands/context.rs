@@ -65,7 +65,7 @@ impl Command {
                 // Building a client validates the URL.
                 client::builder(&target(&context)).build()?;
                 contexts.contexts.insert(name.clone(), context);
-                anstream::eprintln!("stored `{name}`; `disruptor context use {name}` talks to it");
+                anstream::eprintln!("stored `{name}`; select it with `disruptor context use {name}`");
             }
             Self::Remove { name } => {
                 contexts.get(&name)?;
@@ -155,7 +155,7 @@ fn ask(url: &str) -> Result<String, Failure> {
     let token = token.trim_start_matches('\u{feff}').trim().to_owned();
     if token.is_empty() {
         return Err(Failure::usage("the token is empty")
-            .help("`disruptor config token NAME` creates one for a server"));
+            .help("`disruptor config token NAME` creates a token for a server"));
     }
     Ok(token)
 }

@@ -22,8 +22,8 @@ pub(crate) struct Limits {
     /// Report a stage as critical after this many seconds on one event [default: the server's, 60]
     #[arg(long, global = true, value_name = "SECONDS")]
     stuck: Option<f64>,
-    /// Whether the server is too old to have the route that takes thresholds. Each further request to that
-    /// route would count as an error in the server's metrics.
+    /// Whether the server is too old to have the route that accepts thresholds. This is cached, because each
+    /// request to the missing route would count as an error in the server's metrics.
     #[arg(skip)]
     is_server_old: Cell<bool>,
 }

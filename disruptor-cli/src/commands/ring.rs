@@ -175,7 +175,7 @@ impl Ring {
         let backlog = ring.snapshot().stages.iter().map(|stage| stage.backlog).max().unwrap_or(0);
         if backlog > 0 {
             let events = count(backlog as u64, "event");
-            confirm(&format!("{name} has {events} that not every stage has handled. Remove it?"), yes)?;
+            confirm(&format!("{name} has {events} that some stages haven't handled. Remove the ring?"), yes)?;
         }
         ring.remove().map_err(failure)?;
         anstream::println!("{name}: removed");

@@ -84,7 +84,7 @@ impl Run {
         match dead {
             0 => Ok(()),
             number => {
-                Err(Failure::new(Code::Failed, format!("a stage gave up on {}", count(number, "event"))))
+                Err(Failure::new(Code::Failed, format!("a stage dead-lettered {}", count(number, "event"))))
             }
         }
     }
@@ -92,7 +92,7 @@ impl Run {
 
 fn no_directory(error: io::Error) -> Failure {
     let text = format!("cannot create a temporary directory: {error}");
-    Failure::new(Code::Failed, text).help("name another directory with `--data DIR`")
+    Failure::new(Code::Failed, text).help("choose another directory with `--data DIR`")
 }
 
 /// Prints the errors that block a stage or an input. Each error is printed only once.
@@ -187,8 +187,8 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, Failur
         read.map_err(|error| failed(&error))?;
         if shown > MAX_SHOWN_DEAD_LETTERS {
             let rest = count(shown - MAX_SHOWN_DEAD_LETTERS, "more event");
-            let remedy = if is_temporary { ": run it again with `--data DIR` to keep them" } else { "" };
-            anstream::eprintln!("{name}: and {rest}{remedy}");
+            let hint = if is_temporary { ": run it again with `--data DIR` to keep them" } else { "" };
+            anstream::eprintln!("{name}: and {rest}{hint}");
         }
     }
     Ok(found)

@@ -58,7 +58,7 @@ pub(crate) fn write_item(
     if format == Format::Yaml { write_data(out, format, &[value]) } else { write_data(out, format, value) }
 }
 
-/// Turns lines of JSON into a list in YAML.
+/// Turns lines of JSON into a YAML list.
 pub(crate) struct YamlList<W: Write> {
     out: W,
     line: Vec<u8>,
@@ -145,7 +145,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Replaces control characters, so that the text of an event can't control the terminal.
+/// Replaces control characters, so that the text of an event can't inject terminal escape sequences.
 pub(crate) fn plain(text: &str) -> String {
     if !text.contains(char::is_control) {
         return text.to_owned();

@@ -1,4 +1,4 @@
-//! NATS as operators run it, with authentication, TLS, limits and outages.
+//! Tests NATS in production-like setups, with authentication, TLS, limits and outages.
 
 use std::fs;
 
@@ -92,11 +92,11 @@ fn a_credentials_file_logs_in_to_an_account_with_limits() {
 
         // The cluster's pipeline list and the first pipeline's log have reserved 2 of the 2.5 MiB.
         let error = node.fail(CREATE, 1);
-        assert!(error.contains("no room") && error.contains("`server.cluster.keep`"), "{error}");
+        assert!(error.contains("out of storage") && error.contains("`server.cluster.keep`"), "{error}");
         assert!(!node.path("trades").exists());
         node.fail(&["pipeline", "get", "trades"], 5);
         node.run(&["event", "publish", "orders", "2"]);
-        assert!(node.fail(&["cluster", "replicate", "orders"], 1).contains("no room"));
+        assert!(node.fail(&["cluster", "replicate", "orders"], 1).contains("out of storage"));
         node.run(&["event", "publish", "orders", "3"]);
         node.run(&["pipeline", "delete", "first", "--yes"]);
         node.retry(CREATE);
@@ -141,7 +141,7 @@ fn errors_name_their_cause_and_no_secret() {
         let nats = Nats::with(&format!("authorization {{ users: [{users}] }}"));
         for (login, cause) in [
             ("me:s3cre@", "authorization violation"),
-            ("me:s3cret@", "has no JetStream"),
+            ("me:s3cret@", "JetStream is disabled"),
             ("mute:s3cret@", "Permissions Violation"),
         ] {
             let error = refusal(&node(&nats, login, json!({})), cause);

@@ -1,4 +1,4 @@
-//! What operators do with a cluster: replicate a local pipeline, choose leaders, and run the demo.
+//! Tests operator tasks: replicating a local pipeline, choosing leaders, and running the demo.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -27,7 +27,7 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         a.run(&["event", "publish", "orders", "2"]);
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
-        c.wait_for_alert("a local pipeline has that name");
+        c.wait_for_alert("a local pipeline with the same name");
         // The server's command line still names `orders` as a local pipeline.
         a.kill();
         a.resume();

@@ -115,8 +115,8 @@ struct Model {
     map: usize,
     /// The webhook's name. It changes with each rename and each new pipeline.
     webhook: String,
-    /// The pipeline's events. The flag says whether any filter that was in effect since the event was
-    /// published drops it.
+    /// The pipeline's events. The flag is true if the event would be dropped by any filter that has been in
+    /// effect since it was published.
     events: BTreeMap<u64, bool>,
     /// After a kill, events are handled again, perhaps with a different result.
     was_killed: bool,

@@ -49,7 +49,7 @@ fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
     server.process.kill().and_then(|()| server.process.wait()).expect("ended");
     (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
     let refused = errors(&server.command(&command).output().expect("the program"));
-    assert!(refused.contains("all its events are stored"), "{refused}");
+    assert!(refused.contains("all events of the original request are stored"), "{refused}");
     assert_eq!(count(&server), 110_000);
 }
 

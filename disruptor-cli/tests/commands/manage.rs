@@ -50,7 +50,10 @@ ticks                          missing  new
     // This definition drops the stage of `orders`, and omits the pipeline `ticks`.
     let small = br#"{"name": "orders"}"#;
     let asked = server.feed(&["pipeline", "apply", "-"], small);
-    assert!(asked.status.code() == Some(2) && errors(&asked).contains("`orders` loses `check`"), "{asked:?}");
+    assert!(
+        asked.status.code() == Some(2) && errors(&asked).contains("removes `check` from `orders`"),
+        "{asked:?}"
+    );
     assert!(server.feed(&["pipeline", "apply", "-", "--prune", "--yes"], small).status.success());
     assert_eq!(server.run(&["pipeline", "list"]), "NAME    STATE    EVENTS\norders  running  1\n");
 

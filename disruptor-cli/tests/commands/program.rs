@@ -63,7 +63,7 @@ fn a_mistake_in_the_input_is_reported_at_its_line_after_the_events_before_it() {
     let output = server.feed(&["event", "publish", "orders", "-"], lines.as_bytes());
     let text = errors(&output);
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("line 20001,") && text.contains("20000 events before this went through"), "{text}");
+    assert!(text.contains("line 20001,") && text.contains("20000 events had been published"), "{text}");
     assert_eq!(server.data("orders").len(), 20_000);
 }
 
@@ -181,7 +181,7 @@ fn a_token_that_does_not_allow_something_has_its_own_exit_code() {
     let token = token["token"].as_str().expect("a text");
     assert!(server.run(&["pipeline", "list", "--token", token]).contains("orders"));
     let error = server.fail(&["event", "publish", "orders", "1", "--token", token], 4);
-    assert!(error.contains("has the role read, and this needs write"), "{error}");
+    assert!(error.contains("has the role read, but this request needs write"), "{error}");
 }
 
 #[test]

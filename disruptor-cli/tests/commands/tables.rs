@@ -1,4 +1,4 @@
-//! CSV yields the same events, or the same error, through every kind of input.
+//! Checks that a CSV file yields the same events, or the same error, regardless of how it is ingested.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -113,7 +113,7 @@ fn no_color_turns_colours_off() {
     server.run(&["pipeline", "stop", "orders"]);
     let colours = |variable| {
         let mut terminal = Terminal::start(&server, 24, 80, variable);
-        terminal.wait_for(&["Its stages were stopped"]);
+        terminal.wait_for(&["stages were stopped"]);
         let parser = terminal.screen.lock().expect("no panic");
         let cells = (0..24).flat_map(|row| (0..80).map(move |column| (row, column)));
         let is_coloured = |(row, column)| {

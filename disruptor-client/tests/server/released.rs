@@ -1,6 +1,6 @@
 //! Checks that code written for commit 63fbeac still compiles. It covers the types that have since moved to
-//! `disruptor-api` or become views. `ci/semver` can't follow a type into another crate, so it skips the types
-//! named here.
+//! `disruptor-api` or become view types. `ci/semver` can't follow a type into another crate, so it skips the
+//! types named here.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};

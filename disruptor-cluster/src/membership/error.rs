@@ -38,8 +38,8 @@ pub enum Error {
     /// The address is reachable from other machines, but there is no secret, so anyone could impersonate a
     /// node.
     #[error(
-        "{address} is reachable from other machines, which needs a secret: set the same one on all nodes, \
-         or use 127.0.0.1"
+        "{address} is reachable from other machines, so gossip needs a secret: set the same secret on all \
+         nodes, or use 127.0.0.1"
     )]
     Unprotected {
         /// The address.
@@ -63,8 +63,8 @@ pub enum Error {
     },
     /// The seed doesn't respond. Nodes ignore packets that they can't decrypt.
     #[error(
-        "no response from {address} in {} ms: start a node there, use the same secret on both, and let UDP \
-         through in both directions",
+        "no response from {address} in {} ms: check that a node is running there, that both nodes have the \
+         same secret, and that UDP is allowed in both directions",
         waited.as_millis()
     )]
     NoAnswer {
@@ -74,17 +74,17 @@ pub enum Error {
         waited: Duration,
     },
     /// A live node already has this name. This node stays out of the cluster until the other one leaves.
-    #[error("the node at {address} is already called `{name}`: give this one another name, or stop that one")]
+    #[error("the node at {address} is already called `{name}`: rename this node, or stop the other node")]
     NameTaken {
         /// The name.
         name: String,
         /// The address of the other node.
         address: SocketAddr,
     },
-    /// The releases of the two nodes are too far apart.
+    /// The two nodes run incompatible releases.
     #[error(
-        "the node at {address} reads the packet formats {} to {}, and this one reads {} to {}: upgrade the \
-         older one, release by release",
+        "the node at {address} reads the packet formats {} to {}, but this node reads {} to {}: upgrade the \
+         older node, one release at a time",
         theirs.start(), theirs.end(), ours.start(), ours.end()
     )]
     Format {
@@ -97,7 +97,7 @@ pub enum Error {
     },
     /// The two nodes have different packet sizes. A node rejects packets that exceed its own setting.
     #[error(
-        "the node at {address} uses packets of {theirs} bytes, and this one {ours}: set the same \
+        "the node at {address} uses packets of {theirs} bytes, but this node uses {ours}: set the same \
          `packet_size` on all nodes"
     )]
     PacketSize {

@@ -14,7 +14,8 @@ pub(super) struct Identity {
     pub(super) generation: u64,
     /// Whether the node left gracefully, so that others don't report it as dead.
     pub(super) left: bool,
-    /// A stand-in for the name, because comparing strings is slow. It is local to this process.
+    /// A numeric key that replaces the name in comparisons, which are slow for strings. The key is only valid
+    /// in this process.
     pub(super) key: u64,
     pub(super) address: SocketAddr,
     pub(super) name: Arc<str>,

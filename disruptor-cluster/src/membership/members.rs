@@ -40,7 +40,7 @@ pub struct Pipeline {
     pub name: String,
     /// The node's role in it.
     pub role: Role,
-    /// The epoch of the leader that the node knows.
+    /// The latest leader epoch that the node knows of.
     pub epoch: u64,
     /// How many events the node is behind the leader.
     pub lag: u64,
@@ -50,7 +50,7 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// Returns a pipeline in epoch 0 and without lag.
+    /// Returns a pipeline with epoch 0 and a lag of 0.
     pub fn new(name: impl Into<String>, role: Role) -> Self {
         Self { name: name.into(), role, epoch: 0, lag: 0, is_movable: false }
     }

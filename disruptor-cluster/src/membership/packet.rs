@@ -173,8 +173,8 @@ pub(super) struct Greeting {
     pub(super) formats: Formats,
     pub(super) packet_size: usize,
     pub(super) node: Identity,
-    /// Set in a welcome: the node that the sender has recorded under the receiver's name, and whether that
-    /// node is active.
+    /// Set only in a welcome. If the sender already knows a node with the receiver's name, this is that node
+    /// and whether it is active.
     pub(super) namesake: Option<(Identity, bool)>,
 }
 

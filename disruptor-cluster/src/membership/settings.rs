@@ -116,20 +116,20 @@ impl Settings {
         let wrong = |setting, value: String, remedy| Err(Error::Setting { setting, value, remedy });
         let shown = self.advertise.unwrap_or(self.bind);
         if shown.ip().is_unspecified() {
-            let remedy = "set the address at which other nodes reach this one";
-            return wrong("advertise", shown.to_string(), remedy);
+            let hint = "set the address at which other nodes can reach this node";
+            return wrong("advertise", shown.to_string(), hint);
         }
         if let IpAddr::V6(ip) = shown.ip()
             && ip.is_unicast_link_local()
         {
-            let remedy = "use an address that is valid on all networks";
-            return wrong("advertise", shown.to_string(), remedy);
+            let hint = "use an address that is valid on all networks";
+            return wrong("advertise", shown.to_string(), hint);
         }
         if let Some(address) = self.advertise.filter(|address| address.port() == 0) {
             return wrong(
                 "advertise",
                 address.to_string(),
-                "name the port at which other nodes reach this one",
+                "set the port at which other nodes can reach this node",
             );
         }
         if self.secrets.is_empty()
@@ -141,16 +141,16 @@ impl Settings {
             return wrong("gossip_interval", format!("{:?}", self.gossip_interval), "use at least 10 ms");
         }
         if self.probe_interval < self.gossip_interval {
-            let remedy = "use at least the gossip interval";
-            return wrong("probe_interval", format!("{:?}", self.probe_interval), remedy);
+            let hint = "use at least the gossip interval";
+            return wrong("probe_interval", format!("{:?}", self.probe_interval), hint);
         }
         if self.suspicion < self.probe_interval {
-            let remedy = "use at least the probe interval, or healthy nodes are declared dead";
-            return wrong("suspicion", format!("{:?}", self.suspicion), remedy);
+            let hint = "use at least the probe interval, or healthy nodes are declared dead";
+            return wrong("suspicion", format!("{:?}", self.suspicion), hint);
         }
         if self.forget_after < self.suspicion {
-            let remedy = "use at least the `suspicion` timeout";
-            return wrong("forget_after", format!("{:?}", self.forget_after), remedy);
+            let hint = "use at least the `suspicion` timeout";
+            return wrong("forget_after", format!("{:?}", self.forget_after), hint);
         }
         if !(MIN_PACKET_BYTES..=LARGEST_PACKET).contains(&self.packet_size) {
             return wrong("packet_size", format!("{} bytes", self.packet_size), "use 548 to 1,400 bytes");
@@ -205,7 +205,7 @@ mod tests {
             (open.clone(), "the setting `advertise` can't be 0.0.0.0:0: set the address"),
             (
                 open.advertise(address("127.0.0.1:7946")),
-                "0.0.0.0:0 is reachable from other machines, which needs",
+                "0.0.0.0:0 is reachable from other machines, so gossip needs",
             ),
             (settings("a").advertise(address("127.0.0.1:0")), "the setting `advertise` can't be 127.0.0.1:0"),
             (settings("a").advertise(address("[fe80::1]:1")), "the setting `advertise` can't be [fe80::1]:1"),

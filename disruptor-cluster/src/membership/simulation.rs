@@ -37,7 +37,7 @@ struct Network {
     parts: Vec<u8>,
     /// The share of packets that get lost.
     loss: f64,
-    /// How long each node's process was stopped, which its clock leaves out.
+    /// How long each node's process was suspended. The node's clock excludes this time.
     slept: Vec<Duration>,
     /// All packets sent, if recording is enabled.
     recorded: Option<Vec<(usize, usize, Vec<u8>)>>,
@@ -242,7 +242,7 @@ impl Network {
     }
 }
 
-/// What the death of a node costs the others.
+/// The time and packets that the other nodes need to detect a node's death.
 #[derive(Debug)]
 struct Cost {
     /// How many probe intervals pass until all other nodes have detected the death.
@@ -253,7 +253,7 @@ struct Cost {
     most: u64,
 }
 
-/// Kills a node, and returns what that costs the others.
+/// Kills a node, and returns the cost of detecting its death.
 fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
     let living: Vec<usize> =
         (0..network.nodes.len()).filter(|it| *it != victim && !network.dead[*it]).collect();

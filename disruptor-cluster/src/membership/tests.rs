@@ -18,7 +18,7 @@ fn nodes_of_distant_releases_refuse_each_other_and_name_the_formats() {
         let Error::Format { address, theirs, ours } = &error else { panic!("{error}") };
         assert_eq!(*address, seed.address());
         assert_ne!(theirs, ours);
-        assert!(error.to_string().ends_with("upgrade the older one, release by release"), "{error}");
+        assert!(error.to_string().ends_with("upgrade the older node, one release at a time"), "{error}");
         assert_eq!(joining.members().len(), 1);
     }
 }

@@ -29,7 +29,7 @@ pub struct Traffic {
 /// Why a packet was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
-    #[error("no secret decrypts the packet")]
+    #[error("none of the configured secrets decrypts the packet")]
     Unreadable,
     #[error("the packet has an unsupported format")]
     OtherFormat,

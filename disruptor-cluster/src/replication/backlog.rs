@@ -31,12 +31,12 @@ impl Backlog {
     pub(super) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         let removed = source.removed_consumers().into_iter();
         self.records.extend(removed.map(|consumer| Record::Extension(Extension::Removed(consumer))));
-        // Values that are read later cover more events, and are queued first. A consumer's state must not be
-        // ahead of its position in the log. A position must not pass a dead letter that isn't in the log yet,
-        // because a later leader won't handle that event again.
+        // Values that are read later cover more events, so they must be queued first. A consumer's state must
+        // not be ahead of its position in the log. A position must not pass a dead letter that isn't in the
+        // log yet, because a later leader won't handle that event again.
         let states = source.new_states()?;
-        // Only an unmodified position has counts. So the record waits until its events are in the log,
-        // instead of being clamped to an earlier sequence.
+        // The counts are valid only for the exact position. The record therefore waits until its events are
+        // in the log, instead of being clamped to an earlier sequence.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         for bytes in source.dead_letters(self.dead_letters, (keep / 8) as usize)? {
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };

@@ -47,7 +47,7 @@ impl<'a> StreamCopy<'a> {
         if replica.next_sequence() < place.next {
             (place.next, place.needs_snapshot) = (replica.next_sequence(), true);
         }
-        // The stream wasn't replicated until now, so no log has its events.
+        // The stream wasn't replicated before, so its events aren't in any log.
         place.needs_snapshot |= place.leader.is_none() && replica.next_sequence() > 0;
         let (parts, batch) = Default::default();
         Ok(Self { stream, source, replica, place, is_quorum, snapshot: None, parts, batch })
@@ -104,7 +104,7 @@ impl<'a> StreamCopy<'a> {
         if self.replica.next_sequence() > end { Taken::After(Next::Cut(end)) } else { Taken::Yes }
     }
 
-    /// Compares the events that this replica has, and appends the others.
+    /// Verifies the events that this replica already has, and appends the new events.
     pub(super) fn take_events(
         &mut self,
         first: Sequence,

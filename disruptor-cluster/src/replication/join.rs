@@ -74,7 +74,7 @@ impl StreamCopy<'_> {
             return Ok(Step::After(Next::Reset(0)));
         }
         if common < self.promised() {
-            // An operator's resolve doesn't override a term that may have begun after it.
+            // A resolve by an operator doesn't override a term that may have begun after the resolve.
             let own = self.place.ballot();
             let is_resolved = term.is_some_and(|it| it.ballot.generation > own.generation.max(own.epoch));
             let leader = snapshot.leader.map(|leader| leader.node).unwrap_or_default();

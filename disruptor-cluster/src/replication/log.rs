@@ -160,7 +160,7 @@ impl Log {
     /// has read.
     pub(crate) async fn check(&self, place: &Place) -> Result<(u64, bool), Error> {
         let last = self.last().await?;
-        // In all other cases, the next record that counts will reveal a mismatch.
+        // In all other cases, the next valid record will reveal a mismatch.
         if last == place.log && place.checksum.is_some() && !place.is_interrupted {
             let entry = self.get_surely(last).await?;
             return Ok((last, matches!(entry, Entry::Record(it) if it.stamp.checksum() == place.checksum)));
@@ -201,7 +201,7 @@ impl Log {
     /// log's leader keeps responding for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
-        // While no server leads the log, any of them may respond.
+        // While the log has no leader, any NATS server may respond.
         let led = info.cluster.filter(|cluster| cluster.leader.is_some());
         let others = led.map(|cluster| cluster.replicas).unwrap_or_default();
         let heard = others.iter().filter(|other| !other.offline && other.active < MAX_SILENCE).count();

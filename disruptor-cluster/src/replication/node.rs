@@ -357,7 +357,7 @@ impl Node {
             // A journal's first sequence can't be changed.
             std::fs::remove_dir_all(journal).map_err(|error| self.failed(&error))?;
         } else {
-            self.set_aside("the leader's events don't continue it")?;
+            self.set_aside("the leader's events don't follow on from this replica's events")?;
         }
         old.emptied(first).write(&self.directory)?;
         let stream = self.options.clone().first_sequence(first).open(&self.directory)?;

@@ -28,7 +28,7 @@ pub(crate) struct Place {
     /// The id of the log that the other fields refer to.
     #[serde(rename = "log_id")]
     pub(crate) id: u64,
-    /// The number of the last record that is part of the stream on the disk.
+    /// The number of the last log record that has been applied to the stream on disk.
     pub(crate) log: u64,
     /// The sequence after the last event up to that record.
     pub(crate) next: Sequence,
@@ -40,7 +40,7 @@ pub(crate) struct Place {
     /// Whether the log alone can't bring this replica up to date. The events below `next` are still correct.
     #[serde(default)]
     pub(crate) needs_snapshot: bool,
-    /// The checksum of the last record that counts, if it has one.
+    /// The checksum of the last valid record, if it has one.
     #[serde(default)]
     pub(crate) checksum: Option<u32>,
     /// The last term that this replica has accepted. Leaders running earlier versions don't send a term.
@@ -52,7 +52,7 @@ pub(crate) struct Place {
     /// The id of the last term that this node has won.
     #[serde(default)]
     pub(crate) won: u64,
-    /// The position of each consumer, as the log has it.
+    /// The position of each consumer, as recorded in the log.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
     /// The consumers whose last state in the log is large, with that state's sequence. A new leader doesn't
@@ -116,7 +116,7 @@ impl Place {
             || stamp.epoch.is_none_or(|epoch| epoch == self.epoch() && !self.is_interrupted)
     }
 
-    /// Whether a valid record was written on top of the same records that this replica has read.
+    /// Whether a valid record directly follows the records that this replica has read.
     pub(crate) fn is_continued_by(&self, stamp: &Stamp) -> bool {
         stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
     }

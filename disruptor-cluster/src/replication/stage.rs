@@ -74,8 +74,8 @@ impl Replicate {
         let (start, limit) = (Instant::now(), self.limit);
         let late = || {
             format!(
-                "events weren't committed in {limit:?}, but may still be: see `problem` in the \
-                 replication's status"
+                "events weren't committed in {limit:?}, but may still be committed later: see `problem` in \
+                 the replication status"
             )
         };
         let receipt = loop {

@@ -73,7 +73,8 @@ pub(super) enum Ask {
     Snapshot,
     /// A later part of a snapshot, or of stored events.
     Part { id: u64, offset: usize },
-    /// Requests the first chunk of a record with the events in this range from this term's leader.
+    /// Asks this term's leader for the events in this range. The response is the first chunk of a record that
+    /// contains them.
     Stored { term: u64, from: Sequence, to: Sequence },
 }
 

@@ -1,8 +1,8 @@
 //! Terms (the periods in which one process leads), and how the histories of replicas are ranked.
 //!
-//! JetStream decides which node leads, but it can lose writes that it has accepted. Each term is therefore
-//! also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of the replicas
-//! have accepted its term.
+//! JetStream decides which node leads, but it can lose writes that it has acknowledged. Each term is
+//! therefore also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of
+//! the replicas have accepted its term.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,8 @@ pub(crate) struct Ballot {
 /// history has every acknowledged event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The last established term for which this replica has all the events that the leader had when elected.
+    /// The latest established term that this replica has caught up with. Caught up means that it has every
+    /// event that the term's leader had at its election.
     pub(crate) ballot: Ballot,
     /// The sequence after its last event on the disk.
     pub(crate) end: Sequence,

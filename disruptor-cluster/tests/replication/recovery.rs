@@ -269,7 +269,8 @@ fn notes_dead_letters_and_changed_consumers_survive_a_failover() {
         note(b"second");
         drop(stream);
         a.kill();
-        // One replica takes over from the log, and a later one from a snapshot.
+        // The first replica catches up from the log before it takes over. A later replica catches up from a
+        // snapshot.
         b.lead();
         b.publish_random(40);
         let d = Node::start(&server, &scratch, "d", Consistency::Quorum);

@@ -1,4 +1,4 @@
-//! Undoes every change that no completed sync covers.
+//! Undoes every change that no completed sync has made durable.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, OpenOptions};
@@ -19,11 +19,12 @@ const BLOCK: u64 = 4096;
 pub(crate) enum Forget {
     /// Everything.
     All,
-    /// A subset determined by the seed: any blocks of any file, and the most recent directory changes.
+    /// A random subset, determined by the seed. It may include any blocks of any file, and the most recent
+    /// directory changes.
     Some(u64),
 }
 
-/// A write that no sync covers.
+/// A write that no sync has made durable.
 struct Write<'a> {
     before: u64,
     offset: u64,
@@ -92,7 +93,7 @@ fn is_of_directory(record: &Record<'_>) -> bool {
     matches!(record, Record::Create { .. } | Record::Rename { .. } | Record::Remove { .. })
 }
 
-/// Returns for each record whether a finished sync covers it.
+/// Returns, for each record, whether a completed sync has made its change durable.
 fn covered(records: &[Record<'_>], is_ignored: impl Fn(&u64) -> bool) -> Vec<bool> {
     // When each change was made.
     let mut done = vec![u64::MAX; records.len()];

@@ -28,7 +28,7 @@ pub(crate) enum Record<'a> {
     /// A file is about to be renamed. If `kept` isn't 0, the file that the rename overwrites has been saved
     /// under that number.
     Rename { from: &'a Path, to: &'a Path, kept: u64 },
-    /// A file is about to be removed, and is kept.
+    /// A file is about to be removed, and a copy is kept so that it can be restored.
     Remove { path: &'a Path, kept: u64 },
     /// The change with this number is complete.
     Done { step: u64 },
@@ -170,7 +170,7 @@ impl Log {
         }
         let kept = self.now() + 1;
         let mut name = kept;
-        // Another thread may have taken the number.
+        // Another thread may have already used this number.
         while let Err(error) = fs::hard_link(path, self.directory.join(KEPT).join(name.to_string())) {
             if error.kind() != io::ErrorKind::AlreadyExists {
                 return Err(error);

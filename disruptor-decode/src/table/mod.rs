@@ -1,7 +1,7 @@
 //! Converts each CSV row to an object.
 //!
 //! A row's result depends only on that row and the rows before it. A file that is followed as it grows
-//! therefore yields the same events as one that is read at once.
+//! therefore yields the same events as the same file read in one go.
 
 mod number;
 mod row;
@@ -196,20 +196,22 @@ fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error
     let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
     // Some programs end each row with a separator.
     while names.pop_if(|name| name.is_empty()).is_some() {}
-    let help = "begin the table with a header that names each column once";
+    let help = "start the CSV with a header that names each column once";
     let is_number = |cell: &&Cell<'_>| {
         let is_year = cell.text.parse().is_ok_and(|year: u16| (1900..=2100).contains(&year));
         let parse = |mark| Number::parse(cell.text, mark).is_some();
         !cell.is_quoted && !is_year && (parse(DecimalMark::Point) || parse(DecimalMark::Comma))
     };
-    // A numeric cell can be a real column name. pandas numbers unnamed columns, and a user who sets a type
-    // for a number means that number as a name.
+    // A numeric cell can be a real column name. pandas uses numbers as the names of unnamed columns. And if
+    // the user has set a type for a number, that number must be a column name.
     let is_meant =
         names[0].is_empty() || cells.iter().filter(is_number).any(|it| options.types.contains_key(it.text));
     if let Some(number) = cells.iter().find(is_number).filter(|_| !is_meant) {
-        let text = format!("the table seems to have no header: `{}` is a number", number.text);
+        let text = format!("the CSV seems to have no header: `{}` is a number", number.text);
         let option = options.syntax.types(number.text, "number");
-        return Err(Error::invalid(text).help(format!("{help}, or add {option} if it is a name")));
+        return Err(
+            Error::invalid(text).help(format!("{help}, or add {option} if the number is a column name"))
+        );
     }
     // pandas and R export their row labels without a name.
     if names[0].is_empty() && !names.contains(&"index") {

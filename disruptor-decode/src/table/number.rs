@@ -2,10 +2,10 @@
 
 use crate::options::DecimalMark;
 
-/// An integer with more digits is an identifier, which most JSON parsers would round.
+/// An integer with more digits is treated as an identifier, because most JSON parsers would round it.
 const MAX_INTEGER_DIGITS: usize = 15;
 
-/// The possible thousands separators, in addition to whichever of point and comma isn't the decimal mark.
+/// The possible thousands separators. The point or the comma is also one, whichever isn't the decimal mark.
 const GROUPING: [char; 5] = [' ', '\u{A0}', '\u{202F}', '\'', '’'];
 
 /// The parts of a number. No digit is changed, so nothing is rounded.

@@ -16,7 +16,7 @@ pub(super) struct Cell<'a> {
 pub(super) enum RowError {
     Quote,
     TooLarge,
-    /// A complete row of this length isn't valid UTF-8.
+    /// The row is complete and has this length, but isn't valid UTF-8.
     Utf8 {
         length: usize,
     },

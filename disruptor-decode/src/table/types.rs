@@ -12,7 +12,7 @@ use crate::options::{ColumnType, CsvOptions, DecimalMark, Schema, Syntax};
 /// The maximum number of characters of a value that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 60;
 
-/// What people, R, Python, databases and Excel write for a missing value.
+/// The placeholders that people, R, Python, databases and Excel use for a missing value.
 const PLACEHOLDERS: [&str; 11] =
     ["-", "n/a", "NA", "NaN", "None", "NULL", "\\N", "#N/A", "#DIV/0!", "#VALUE!", "#REF!"];
 
@@ -116,8 +116,9 @@ impl Columns {
             if self.columns.iter().zip(cells).all(|(column, cell)| column.name == cell.text) {
                 return Ok(());
             }
-            let error = Error::invalid("this is the header again, with its columns in another order");
-            return Err(error.help("publish each table by itself").fatal());
+            let error =
+                Error::invalid("this row repeats the header, but with the columns in a different order");
+            return Err(error.help("publish each table separately").fatal());
         }
         let quotes_all = self.quotes_all.unwrap_or_else(|| are_all_quoted(cells));
         let kinds = self.columns.iter().zip(cells).map(|(column, cell)| match column.kind {
@@ -126,7 +127,7 @@ impl Columns {
                 && self.infer(column, *cell, quotes_all) != Ok(ColumnType::String) =>
             {
                 let help = format!(
-                    "add {} to make them null, or {}",
+                    "add {} to read the placeholders as null, or {}",
                     column.typed("number"),
                     column.typed("string")
                 );
@@ -241,8 +242,11 @@ impl Column {
     }
 
     fn mismatch(&self, value: &str, expected: &str) -> Error {
-        let reason =
-            if self.is_declared { "as the column's type demands" } else { "as the values above it are" };
+        let reason = if self.is_declared {
+            "as the column's declared type requires"
+        } else {
+            "unlike the earlier values in this column"
+        };
         let help = match self.kind {
             Some(ColumnType::Number) if is_placeholder(value) => {
                 format!("add {} to make it null", self.typed("number"))
@@ -262,7 +266,7 @@ fn only_mark(text: &str) -> Option<DecimalMark> {
     }
 }
 
-/// Whether a value stands for a missing one.
+/// Whether a value is a placeholder for a missing value.
 fn is_placeholder(text: &str) -> bool {
     PLACEHOLDERS.iter().any(|placeholder| text.eq_ignore_ascii_case(placeholder))
 }

@@ -16,8 +16,8 @@ use crate::{Event, PublishError};
 ///
 /// An agent with state returns it from [`save`](Self::save) and restores it in [`load`](Self::load). After a
 /// failure or a restart of the process, the engine recreates the agent, loads the last saved state, and
-/// replays the messages since then. So the same messages must lead to the same state. An in-memory engine
-/// retries only the message that failed.
+/// replays the messages that came after that state. The agent must therefore be deterministic. An in-memory
+/// engine retries only the message that failed.
 ///
 /// ```
 /// use disruptor_engine::{Agent, BoxError, Context};

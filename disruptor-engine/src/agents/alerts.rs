@@ -46,7 +46,7 @@ impl fmt::Display for Alert {
                 let latency = self.latency.unwrap_or_default().p99;
                 write!(f, "messages take up to {latency:.0?} to reach agent `{name}`")
             }
-            AlertReason::Errors => write!(f, "agent `{name}` has failed {errors} times, last with: {error}"),
+            AlertReason::Errors => write!(f, "agent `{name}` has failed {errors} times; last error: {error}"),
             AlertReason::Stalled => write!(f, "agent `{name}` makes no progress; last error: {error}"),
             AlertReason::Halted => {
                 write!(f, "agent `{name}` has halted: {}", self.agent.halted.as_deref().unwrap_or(error))

@@ -314,7 +314,8 @@ impl<M: MessageType> EngineBuilder<M> {
         }
         for agent in &self.agents {
             if let Some(unknown) = agent.after.iter().find(|before| !workers.contains_key(*before)) {
-                let problem = format!("it comes after `{unknown}`, so add an agent with that name");
+                let problem =
+                    format!("its upstream agent `{unknown}` doesn't exist: add an agent with that name");
                 return Err(wrong(&agent.name, &problem));
             }
         }

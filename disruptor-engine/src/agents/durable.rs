@@ -64,7 +64,7 @@ struct Durable<M: MessageType> {
     /// The control message that paused the agent, and a reader that scans ahead for the end of the pause. The
     /// agent's position stays before the pause message, so that the pause survives a restart.
     pause: Option<(Sequence, Consumer)>,
-    /// The sequence of the pause message whose pause has ended.
+    /// The sequence of the pause message from which the agent was last resumed.
     resumed: Option<Sequence>,
 }
 
@@ -133,9 +133,9 @@ impl<M: MessageType> Task for Durable<M> {
         self.is_decoded = false;
         if options.given_up.contains(&sequence) {
             if is_replay {
-                shared
-                    .progress
-                    .set_error(format!("the replay has left out message {sequence}, as `give_up_on` says"));
+                shared.progress.set_error(format!(
+                    "the replay skipped message {sequence}, as requested by `give_up_on`"
+                ));
                 return Ok(Taken::Skipped);
             }
             return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
@@ -175,7 +175,8 @@ impl<M: MessageType> Task for Durable<M> {
         Ok(Taken::Passed)
     }
 
-    /// One message may take a long time, so downstream agents shouldn't have to wait for a batch of several.
+    /// A single message may take a long time, so don't make downstream agents wait for a batch of several
+    /// messages.
     fn is_full(&self) -> bool {
         true
     }

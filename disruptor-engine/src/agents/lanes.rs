@@ -1,4 +1,4 @@
-//! Lanes in front of the ring: while it is full, urgent messages get the next free slots.
+//! Priority lanes for publishers. While the ring is full, urgent messages get the next free slots.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;

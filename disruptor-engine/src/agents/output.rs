@@ -1,9 +1,9 @@
 //! What an agent publishes while it handles a message.
 //!
-//! Each output is published once, even if the message that caused it is handled several times. In a stream,
-//! the outputs of all messages before the stored position are committed, so a replay publishes nothing.
-//! Outputs of later messages may already be in the log. They are recognized by their ids,
-//! `agent/NAME/CAUSE/INDEX`.
+//! Each output is published once, even if the message that caused it is handled several times. In a durable
+//! engine, the outputs of all messages before the stored position are already committed. Replaying those
+//! messages therefore publishes nothing. Outputs of later messages may already be in the log. They are
+//! recognized by their ids, `agent/NAME/CAUSE/INDEX`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -312,8 +312,8 @@ impl<M: MessageType> Output<M> {
         };
         let (mut events, mut found) =
             (journal.follow(position.max(journal.first_sequence()?))?, BTreeSet::new());
-        // Fix the end now, because publishers may be faster than this loop. Messages that they add from here
-        // on don't come from an earlier run.
+        // Read the end of the log only once, because publishers may be faster than this loop. Messages that
+        // are added later can't be outputs of an earlier run.
         let end = stream.next_sequence();
         while events.next_sequence() < end
             && let Some(stored) = events.next_event()?
@@ -332,8 +332,8 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// The message isn't to blame for these errors. An unavailable stream will accept messages again later,
-    /// and in memory, the agent itself may be keeping the ring full.
+    /// The message didn't cause these errors. An unavailable stream will accept messages again later. In an
+    /// in-memory engine, the ring may be full because of the agent itself.
     fn excuse(&mut self, error: PublishError) -> PublishError {
         self.is_excused |= match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,

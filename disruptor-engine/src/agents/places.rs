@@ -43,7 +43,7 @@ impl Places {
             if !agent.cores.is_empty() && agent.cores.len() < count {
                 let cores = agent.cores.len();
                 return Err(wrong(format!(
-                    "it has {count} workers, but only {cores} cores: name one for each"
+                    "it has {count} workers, but only {cores} cores: list one core per worker"
                 )));
             }
             for index in 0..count {

@@ -19,7 +19,7 @@ pub struct TypedPublisher<M: MessageType> {
     lanes: Arc<Lanes>,
     lane: Lane,
     /// The result of the slow path. If the slow path returned it by value, the compiler would pass every
-    /// receipt through memory, which costs as much as publishing.
+    /// receipt through memory, which would cost as much as the publish itself.
     result: Option<Result<Receipt, PublishError>>,
 }
 

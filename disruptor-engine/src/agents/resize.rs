@@ -5,8 +5,8 @@ use crate::consumer::Start;
 use crate::error::Error;
 use crate::stream::Stream;
 
-/// If the number of workers has changed, makes all of them resume where the slowest one was, because any
-/// message may now belong to a different worker.
+/// If the number of workers has changed, makes all workers resume at the slowest worker's position. This is
+/// needed because any message may now belong to a different worker.
 pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
     let names = &workers[agent];
     let is_of_other =

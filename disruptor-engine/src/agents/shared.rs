@@ -49,13 +49,14 @@ pub(super) struct Shared {
     stops: AtomicBool,
     /// Stops the supervisor of a durable agent.
     stopper: Option<Stopper>,
-    /// For in-memory engines: every pause before this sequence has ended.
+    /// For in-memory engines: every pause message before this sequence has been followed by a resume.
     resumed: AtomicI64,
     dropped: AtomicU64,
     outbox: AtomicUsize,
     /// For in-memory engines: the agent's most recent dead letters.
     last_dead: Mutex<BTreeSet<Sequence>>,
-    /// The message that the agent was handling at the last check, and when a check first saw that message.
+    /// The message that the agent was handling at the last status check, and the time at which that message
+    /// was first seen.
     last_look: Mutex<(Sequence, Instant)>,
     /// An older snapshot of the latencies, and when it was taken.
     earlier: Mutex<(LatencyHistogram, Instant)>,
@@ -125,7 +126,7 @@ impl Shared {
     }
 
     /// Whether an in-memory agent dead-lettered this message. Call this only after the agent has moved past
-    /// the message, because the ring's progress is what makes the count visible.
+    /// the message, because only the agent's progress word makes the dead-letter count visible.
     #[inline]
     pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
         self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)

@@ -1,4 +1,4 @@
-//! The configuration of an engine: the settings that a program leaves to its operators.
+//! The configuration of an engine: the settings that operators can change without changing the program.
 
 use std::collections::BTreeMap;
 use std::path::Path;

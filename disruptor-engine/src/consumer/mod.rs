@@ -44,7 +44,7 @@ pub enum Start {
 /// Reads the events of a stream in order. It reads recent events from memory, and older ones from the
 /// journal's files.
 ///
-/// For a [named](crate::Stream::named) consumer, an event counts as handled once the consumer asks for the
+/// For a [named](crate::Stream::named) consumer, an event counts as handled once the consumer requests the
 /// next event or calls [`done`](Self::done).
 ///
 /// ```
@@ -87,7 +87,7 @@ pub struct Consumer {
     after: Option<Arc<Named>>,
     stored: Instant,
     /// Whether confirmation is manual. If so, only [`done`](Self::done) moves the position, and only
-    /// [`store`](Self::store) stores it.
+    /// [`store`](Self::store) persists the position.
     is_by_hand: bool,
     /// Whether the consumer reads events as soon as they are on disk, in order to replicate them.
     pub(crate) reads_uncommitted: bool,
@@ -417,7 +417,7 @@ impl Consumer {
         self.named.as_ref().is_some_and(|named| self.core.is_confirmer(named))
     }
 
-    /// Returns the sequence below which events can be read at all.
+    /// Returns the sequence below which events are readable, ignoring upstream consumers.
     fn readable(&self) -> Sequence {
         if self.reads_uncommitted || self.confirms() {
             self.core.synced()
@@ -501,7 +501,7 @@ impl Consumer {
     /// Reads the next events from the journal's files.
     fn read(&mut self) -> Result<(), ConsumeError> {
         if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
-            // This consumer is far behind, so it needs no copies in memory.
+            // This consumer is far behind, so it doesn't need the in-memory cache of recent events.
             self.is_live = false;
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }

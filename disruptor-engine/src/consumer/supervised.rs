@@ -1,4 +1,4 @@
-//! The consumer operations for a supervisor, which decides for itself when the position moves.
+//! The consumer operations for a supervisor, which controls when the position advances.
 
 use disruptor_runtime::Sequence;
 

@@ -1,8 +1,8 @@
 //! Keeps consumers that outlive their stream from overwriting the files of its next owner.
 //!
 //! While a stream is open, the journal's lock excludes other owners. After the stream is closed, its
-//! consumers may still store their progress. They may do so only while the file `owner` still holds the token
-//! that was written when the stream was opened.
+//! consumers may still store their progress. They may do so only until another owner opens the stream, which
+//! replaces the token in the file `owner`.
 
 use std::fs::File;
 use std::io;

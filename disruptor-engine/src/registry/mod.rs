@@ -136,13 +136,14 @@ impl Named {
         self.move_to(position);
     }
 
-    /// Records that the consumer rejected an event or gave up on it.
+    /// Records that the consumer rejected or dead-lettered an event.
     pub(crate) fn add_exception(&self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Exports the outcomes from `from` up to the position or `limit`, at most about `max_bytes` of them.
-    /// Also returns the sequence at which they end. If they end at the position, the counts are appended.
+    /// Exports about `max_bytes` of outcomes, starting at `from` and ending no later than the position or
+    /// `limit`. Also returns the sequence at which the export ends. If it ends at the position, the counts
+    /// are appended.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -166,7 +167,7 @@ impl Named {
         Ok(())
     }
 
-    /// Writes a position without syncing it. It survives the exit of the process.
+    /// Writes a position without syncing it. The position survives a process crash, but not a power failure.
     pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
         let mut stored = lock(&self.stored);
         self.fence.guard(|| stored.write_unsynced(position))
@@ -242,7 +243,7 @@ impl Named {
         self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
     }
 
-    /// Whether this consumer rejected the event or gave up on it.
+    /// Whether this consumer rejected or dead-lettered the event.
     pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
         lock(&self.exceptions).get(sequence).is_some()
     }
@@ -302,7 +303,7 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
-    /// Opens all consumers that have a directory, and all that the order names.
+    /// Opens all consumers that have a directory, and all consumers that are named in the `order` option.
     pub(crate) fn open(stream: &Path, order: Option<&str>) -> Result<Self, Error> {
         let directory = stream.join("consumers");
         files::create_directories(&directory)?;

@@ -25,7 +25,7 @@ pub enum Outcome {
     Handled,
     /// The consumer has rejected the event, for this reason. Downstream consumers don't receive it.
     Rejected(String),
-    /// The consumer gave up on the event, for this reason. The event is now among the [dead
+    /// The consumer failed to handle the event, for this reason. The event is now among the [dead
     /// letters](crate::Stream::dead_letters).
     Dead(String),
     /// The consumer doesn't receive the event, because an upstream consumer rejected or dead-lettered it.
@@ -75,12 +75,12 @@ impl Exceptions {
         Ok(())
     }
 
-    /// Whether it is time to forget the exceptions of removed events.
+    /// Whether it is time to prune the exceptions of events that retention has removed.
     pub(crate) fn are_many(&self) -> bool {
         self.known.len() >= self.clean_from
     }
 
-    /// Forgets the exceptions of events that the stream no longer has.
+    /// Prunes the exceptions of events that retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let before = self.known.len();
         self.known = self.known.split_off(&first);
@@ -170,7 +170,7 @@ fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Returns the offset and the sequence of the first record that begins after more than `bytes`.
+/// Returns the offset and the sequence of the first record whose offset is greater than `bytes`.
 pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Sequence)> {
     let mut rest = records;
     loop {

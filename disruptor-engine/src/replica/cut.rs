@@ -20,8 +20,8 @@ use crate::{ConsumeError, Error, Options, files};
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let path = directory.join("journal");
-    // Positions are rolled back first. If the truncation is interrupted, events are then handled twice rather
-    // than skipped.
+    // Roll back the consumers' positions first, so that an interrupted truncation causes redelivery instead
+    // of skipped events.
     let first = disruptor_journal::Reader::open(&path)?.first_sequence();
     for consumer in Consumers::open(&directory, options.order.as_deref())?.all() {
         consumer.cut(to, first)?;

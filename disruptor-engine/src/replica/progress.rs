@@ -4,7 +4,7 @@ use disruptor_runtime::Sequence;
 
 use crate::registry::outcome;
 
-/// What a named consumer has done with a range of events.
+/// A named consumer's outcomes for a range of events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The consumer's name.

@@ -28,7 +28,8 @@ pub struct Source {
     told: HashMap<String, Sequence>,
     /// For each consumer, its save count at the time when its state was last returned.
     told_states: HashMap<String, u64>,
-    /// The consumers that the replicas know. A consumer that is removed and recreated counts as a new one.
+    /// The consumers that have been reported to the replicas. A consumer that is removed and recreated counts
+    /// as a new one.
     known: HashMap<String, Weak<Named>>,
 }
 

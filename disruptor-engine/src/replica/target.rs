@@ -55,7 +55,7 @@ impl Replica {
         let first = batch.first();
         if first != self.next {
             let reason =
-                format!("event {first} was to be replicated, but the next sequence is {}", self.next);
+                format!("cannot replicate event {first}, because the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
         self.ring.publish(batch.bytes(), batch.ends(), true).map_err(|error| match error {

@@ -13,8 +13,8 @@ use crate::error::PublishError;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
 use crate::memory::{Account, Reservation, Use};
 
-/// While a key is still in use, its events are remembered even after they leave the window. This stops once
-/// all keys together hold this many windows' worth of events.
+/// While a key is still in use, its events are remembered even after they leave the window. This constant
+/// caps the total number of remembered events, as a multiple of the window size.
 const MAX_WINDOWS_KEPT: usize = 10;
 
 /// The memory that a key needs besides its text and its events: its places in the map and in the queue, and
@@ -151,7 +151,7 @@ impl Ids {
 
     /// Compares events with the events stored under their key. Returns the length of the prefix that is
     /// already stored, and the sequence of the last event in that prefix. If all events are stored, this also
-    /// records what follows them.
+    /// records whether more events follow.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -172,8 +172,8 @@ impl Ids {
             let event = key.of_event(index, digests.len());
             let known = plain_part.and_then(|part| part.at((0, event.first)));
             let Some(known) = known.or_else(|| entry?.at(event.position())) else {
-                // If a part in the old format has a successor, that part is complete. This request was then
-                // split differently.
+                // If a part in the old format has a successor, that part is complete. If so, this request was
+                // split differently from the original request.
                 if let Some(next) = plain_part.and(key.part).and_then(|part| find_part(part.checked_add(1)?))
                 {
                     return Err(PublishError::KeyReused { sequence: next.first().sequence });
@@ -193,7 +193,7 @@ impl Ids {
         Ok((digests.len(), last))
     }
 
-    /// Records what follows an event, which wasn't known yet when the event was stored.
+    /// Records whether more events follow this event. That wasn't known when the event was stored.
     fn set_next(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
@@ -242,7 +242,7 @@ impl Ids {
         let is_same_call = self.last_plain.replace((sequence, time)) == Some((sequence - 1, time));
         let mut origin = Origin::Plain;
         // Without a mark, `KEY/N` may be a key of its own or belong to `KEY`, so it is recorded as both. The
-        // only hint is the timestamp, which is the same for all events of one call.
+        // only clue is the timestamp, which is the same for all events of one call.
         if let Some((key, index @ 1..)) = split_number(id, '/')
             && let Some(entry) = self.keys.get_mut(key).filter(|entry| entry.origin == Origin::Plain)
             && let Some(last) = entry.events.back_mut().filter(|last| last.position == (0, index - 1))

@@ -1,4 +1,4 @@
-//! The stream: the handle that users have, and the state behind it.
+//! The stream: the public handle, and its shared state.
 
 mod idle;
 mod ids;
@@ -85,7 +85,7 @@ pub(crate) struct StreamCore {
     confirmer: Option<Arc<Named>>,
     /// Every event below this sequence is on the disk.
     synced: AtomicI64,
-    /// Whether the journal's thread has exited, so that nothing more reaches the disk.
+    /// Whether the journal's thread has exited, so that no more events will be written to disk.
     has_written: AtomicBool,
     /// Whether this stream is a standby, to which only a `Replica` writes.
     is_standby: AtomicBool,
@@ -122,8 +122,8 @@ impl StreamCore {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Whether nothing more will reach the disk. Call this before [`synced`](Self::synced), to get the final
-    /// value.
+    /// Whether the stream has stopped writing to disk. Call this before [`synced`](Self::synced), to get the
+    /// final value.
     pub(crate) fn has_written(&self) -> bool {
         // Acquire: pairs with the Release in `end`, so this thread sees the last events.
         self.has_written.load(Ordering::Acquire)

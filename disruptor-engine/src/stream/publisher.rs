@@ -202,8 +202,8 @@ impl Publisher {
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
-    /// anything. If all events are already stored, the stream records what follows them. It keeps that
-    /// information until it is closed.
+    /// anything. If all events are already stored, the stream records whether more events follow them. That
+    /// information is kept until the stream is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].

@@ -106,8 +106,9 @@ impl Signal {
         self.moved.notify(usize::MAX);
     }
 
-    /// Waits in a task until `check` returns a value. `check` may only start to return one when the event
-    /// with this sequence is committed, or after a change that is announced with [`wake`](Self::wake).
+    /// Waits in a task until `check` returns a value. The task is woken only when the event with this
+    /// sequence is committed, or when [`wake`](Self::wake) is called. The result of `check` must not depend
+    /// on anything else.
     pub(crate) async fn committed_async<T>(
         &self,
         sequence: Sequence,

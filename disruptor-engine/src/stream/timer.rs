@@ -21,8 +21,8 @@ use crate::lock::lock;
 use crate::stream::{StreamCore, wait};
 use crate::{Error, Message, Publisher, files};
 
-/// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. Opening the
-/// stream scans about this many events for timers.
+/// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. As a result,
+/// opening the stream only has to scan about this many events for timers.
 const SAVE_INTERVAL: Sequence = 100_000;
 
 /// Each write of the timer file needs two syncs, which slow down the journal's syncs.
@@ -81,7 +81,8 @@ impl Timers {
         let path = stream.join("timers");
         let mut pending = Pending::default();
         if let Some(bytes) = files::read(&path)? {
-            let damaged = || Error::Damaged { path: path.clone(), reason: "a timer in it is incomplete" };
+            let damaged =
+                || Error::Damaged { path: path.clone(), reason: "the file contains an incomplete timer" };
             let mut rest = &bytes[..];
             pending.saved = number(&mut rest).ok_or_else(damaged)?;
             while !rest.is_empty() {
@@ -182,7 +183,7 @@ impl Timers {
         }
     }
 
-    /// Wakes the thread of the timers, so that it checks again.
+    /// Wakes the timer thread, so that it checks again.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
     }

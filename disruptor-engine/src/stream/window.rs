@@ -19,7 +19,7 @@ const MIN_KEPT_BYTES: usize = 2 << 20;
 pub struct Batch {
     first: Sequence,
     bytes: Vec<u8>,
-    /// A zero, and then the end of each event in `bytes`.
+    /// The offsets of the events in `bytes`: first 0, and then the end offset of each event.
     ends: Vec<usize>,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Batch {
     pub(super) suspect: Suspect,
 }
 
-/// Which event is at fault if the task fails now.
+/// Which event is blamed if the task fails now.
 #[derive(Debug, Default)]
 pub(super) enum Suspect {
     #[default]
@@ -148,7 +148,7 @@ impl<T: Task> Supervisor<T> {
         Ok(true)
     }
 
-    /// Gives the event that was read last to the task.
+    /// Passes the most recently read event to the task.
     #[inline]
     fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;

@@ -175,9 +175,9 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Saves the first snapshot of a task that returned none while its state was empty. Unlike all others,
-    /// this snapshot is saved before its position, because only the snapshot tells the next start that the
-    /// task is stateful.
+    /// Saves the first snapshot of a task that returned none while its state was empty. Unlike other
+    /// snapshots, this one is saved before the position is stored. Without it, the task would appear
+    /// stateless after a restart.
     #[inline]
     fn notice_state(&mut self) -> Result<(), Failure> {
         if self.has_state == Some(false) && self.task.save().is_some() {

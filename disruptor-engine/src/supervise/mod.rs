@@ -4,8 +4,8 @@
 //!
 //! - Every event before the position is [counted](Counts), and the counts are stored with the position.
 //! - A position is stored only after the task's effects are durable, and a snapshot only after its position.
-//! - A stateful task resumes from its snapshot, or replays the log. A snapshot that it can't load, or an
-//!   event that it can't decode, [halts](Failure::Halt) the task and is never skipped.
+//! - A stateful task resumes from its snapshot, or replays the log. The task [halts](Failure::Halt) if it
+//!   can't load a snapshot or decode an event. Neither is ever skipped.
 //! - Failures are retried according to a [`Retry`] policy. In-memory agents use the same policy.
 //!
 //! Most programs use [`Engine`](crate::Engine) instead, and need only [`Backoff`] and [`Status`] from this

@@ -1,4 +1,4 @@
-//! The retry policy: when to retry, and when to give up on an event.
+//! The retry policy: when to retry, and when to dead-letter an event.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -91,8 +91,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Takes steps on this thread until the supervisor is [done](Step::Done). After
-    /// [`Stopper::resume`], it can run again.
+    /// Runs steps on this thread until the supervisor is [done](Step::Done). After [`Stopper::resume`], it
+    /// can run again.
     pub fn run(&mut self) {
         loop {
             match self.step() {

@@ -70,8 +70,8 @@ pub trait Task {
     /// Whether the batch must end after the last event that was read.
     fn is_full(&self) -> bool;
 
-    /// Completes the batch. Returns the events that `take` reported as passed, but that were rejected or
-    /// dead-lettered in the end.
+    /// Completes the batch. Returns the events that `take` reported as passed, but that were ultimately
+    /// rejected or dead-lettered.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         Ok(Vec::new())
     }

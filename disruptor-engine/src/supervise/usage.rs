@@ -11,9 +11,10 @@ use std::time::Duration;
 pub struct ThreadUsage {
     /// The CPU time.
     pub processor: Duration,
-    /// How often the thread gave up its core to wait.
+    /// The number of voluntary context switches.
     pub waits: u64,
-    /// How often the OS preempted the thread. For an agent with a dedicated core, this should hardly grow.
+    /// The number of times the OS preempted the thread. For an agent with a dedicated core, this should
+    /// hardly grow.
     pub preemptions: u64,
 }
 

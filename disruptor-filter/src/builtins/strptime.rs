@@ -108,7 +108,7 @@ impl Reader<'_> {
         digits
     }
 
-    /// Reads digits for as long as adding another digit could keep the number in range.
+    /// Reads digits, and stops when any further digit would put the number out of range.
     fn number(&mut self, range: RangeInclusive<i64>) -> Option<i64> {
         self.skip_spaces();
         let (mut number, mut length) = (0, 0);

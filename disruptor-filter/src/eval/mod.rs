@@ -1,5 +1,5 @@
-//! The evaluator. A node hands each of its results to a callback, so results are lazy, and bindings live on
-//! the stack.
+//! The evaluator. A node passes each of its results to a callback. Results are therefore lazy, and bindings
+//! can live on the stack.
 //!
 //! The input is moved rather than cloned wherever only one result is possible. Containers therefore stay
 //! unshared, so that `reduce .[] as $x ({}; .[$x.id] = $x)` changes its object in place.
@@ -237,7 +237,7 @@ impl<'a> Machine<'_, 'a> {
         }
     }
 
-    /// Follows filter arguments to the node that the caller wrote.
+    /// Follows filter arguments to the expression that the caller passed.
     fn resolve<'s>(&self, mut id: Id, mut scope: Scope<'s, 'a>) -> (Id, Scope<'s, 'a>) {
         while let Node::Argument(depth) = self.tree.nodes[id]
             && let Slot::Filter(body, outer) = lookup(scope, depth)
@@ -265,7 +265,8 @@ impl<'a> Machine<'_, 'a> {
 
     /// Returns a node's only result without tracking a trail, and consumes the input.
     fn value(&self, id: Id, scope: Scope<'_, 'a>, input: Value<'a>) -> Flow<'a, Value<'a>> {
-        // Null can't be changed in place, so borrowing it is enough. On the fast path, the input is null.
+        // Null can't be changed in place, so borrowing it is enough. This matters for the fast path, whose
+        // input is null.
         if input.is_null() {
             return self.value_of(id, scope, &input);
         }

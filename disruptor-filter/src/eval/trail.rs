@@ -12,7 +12,7 @@ pub(super) trait Trail<'a>: Clone {
     /// Extends the trail from `parent` to `child`.
     fn follow(self, parent: &Value<'a>, keys: &[Value<'a>], child: &Value<'a>) -> Self;
 
-    /// Drops the path, so that later steps have no path even if they yield the same value.
+    /// Drops the path, so that later steps can't be used as a path, even if they yield the same value.
     fn lose(self) -> Self;
 }
 

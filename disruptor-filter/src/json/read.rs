@@ -155,7 +155,8 @@ impl<'a> Reader<'a> {
         Some(members.into())
     }
 
-    /// Reads what should be a number, `null`, `true` or `false`, and tells whether it is all digits.
+    /// Reads what should be a number, `null`, `true` or `false`, and returns whether it consists only of
+    /// digits.
     #[inline(always)]
     fn word(&mut self) -> (&'a str, bool) {
         let (start, rest) = (self.at, &self.text.as_bytes()[self.at..]);

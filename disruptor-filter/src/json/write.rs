@@ -94,7 +94,7 @@ pub(crate) fn to_json(value: &Value<'_>) -> String {
     json
 }
 
-/// Returns a string as it is, and anything else as JSON.
+/// Returns a string unchanged, and any other value as JSON.
 pub(crate) fn to_text<'a>(value: &Value<'a>) -> Str<'a> {
     value.as_str().cloned().unwrap_or_else(|| to_json(value).into())
 }

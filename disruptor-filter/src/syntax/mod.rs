@@ -115,7 +115,7 @@ impl Parser<'_> {
         self.query(true)
     }
 
-    /// In the value of an object's member, a comma begins the next member.
+    /// Inside an object value, a comma starts the next member instead of acting as an operator.
     fn query(&mut self, has_commas: bool) -> Parsed<Id> {
         let mut parts = Vec::new();
         loop {

@@ -303,7 +303,7 @@ impl<'t> Parser<'t> {
         let distances = known.map(|it| (strsim::osa_distance(&name.to_lowercase(), &it.to_lowercase()), it));
         match distances.filter(|(distance, _)| *distance <= most).min_by_key(|it| (it.0, it.1 != name)) {
             Some((_, closest)) if closest == name => {
-                format!("`{name}` takes another number of arguments; they are separated by `;`")
+                format!("`{name}` takes a different number of arguments; separate arguments with `;`")
             }
             Some((_, closest)) => format!("write `{closest}`"),
             None => format!("for a field of the event, write `.{name}`"),

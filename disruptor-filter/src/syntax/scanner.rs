@@ -50,7 +50,7 @@ impl<'t> Scanner<'t> {
         1 + self.text[..self.at].matches('\n').count()
     }
 
-    /// Moves over some bytes, and the spaces and comments after them.
+    /// Skips this many bytes, and any whitespace and comments after them.
     pub(super) fn skip(&mut self, bytes: usize) {
         self.at += bytes;
         loop {
@@ -135,10 +135,10 @@ impl<'t> Scanner<'t> {
         };
         let help = match self.peek() {
             "'" | "“" | "”" | "‘" | "’" => {
-                Some("strings have straight double quotes, as in `\"sell\"`")
+                Some("put strings in straight double quotes, as in `\"sell\"`")
             }
             "&" => Some("write `and`"),
-            "!" => Some("write `| not` behind the condition"),
+            "!" => Some("write `| not` after the condition"),
             _ => None,
         };
         CompileError {

@@ -41,7 +41,7 @@ impl Parser<'_> {
         self.constant(Constant::String(text.to_owned()))
     }
 
-    /// A `?` right after an index covers only that index.
+    /// A `?` right after an index applies only to that index.
     fn index(&mut self, target: Id, key: Id) -> Id {
         let is_optional = self.text.eat("?");
         self.add(Node::Index { target, key, is_optional })

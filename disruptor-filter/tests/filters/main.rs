@@ -94,10 +94,10 @@ fn errors_have_a_place_and_a_hint() {
     for (filter, expected) in [
         (".a > ", "5: expected term, found the end"),
         ("(.a", "3: expected closing parenthesis, found the end"),
-        (".a == 'x'", "6: expected term, found `'x'`; strings have straight double quotes"),
+        (".a == 'x'", "6: expected term, found `'x'`; put strings in straight double quotes"),
         (".a && .b", "3: expected an operator or the end, found `&& .b`; write `and`"),
         ("test(\"\\d\")", "6: expected an escape such as `\\n`, found `\\d\")`; a backslash"),
-        ("sub(\"a\", \"b\")", "0: there is no filter `sub`; `sub` takes another number of arguments"),
+        ("sub(\"a\", \"b\")", "0: there is no filter `sub`; `sub` takes a different number of arguments"),
         ("if . then 1", "11: expected `end`"),
         ("$nobody", "0: there is no variable `$nobody`; bind it with `as $nobody`, or choose from $sequence"),
         ("break $out", "6: there is no label `$out`"),

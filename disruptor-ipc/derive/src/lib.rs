@@ -28,13 +28,13 @@ fn expand(input: &DeriveInput) -> Result<TokenStream> {
         Data::Union(_) => return Err(Error::new_spanned(name, "a union can't be shared: write an enum")),
     };
     Ok(quote! {
-        // SAFETY: all fields are shareable, and each is checked at its offset.
+        // SAFETY: all fields are shareable, and each field is validated at its offset.
         #[automatically_derived]
         unsafe impl ::disruptor_ipc::Shareable for #name { #body }
     })
 }
 
-/// Returns the words in the type's `repr`.
+/// Returns the arguments of the type's `repr`.
 fn representation(attributes: &[Attribute]) -> Result<Vec<Ident>> {
     let mut words = Vec::new();
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("repr")) {

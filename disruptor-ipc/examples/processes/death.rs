@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring};
 use disruptor_pipeline::disruptor;
 
-/// Names the ring in the process that gets killed.
+/// The environment variable that passes the ring's name to the process that gets killed.
 const RING: &str = "DISRUPTOR_DEATH";
 
 disruptor! { struct Watched; event: u64; < read > }

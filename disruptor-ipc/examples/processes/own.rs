@@ -32,7 +32,7 @@ impl Event {
 }
 
 disruptor! {
-    /// The hint matters if both cores are hyper-threads of one physical core.
+    /// The spin hint matters if both cores are hyper-threads of one physical core.
     struct One;
     event: Event;
     ring: 4096;
@@ -161,7 +161,7 @@ impl Handler<Event> for Ping {
         if event.number + 1 < self.rounds {
             self.send(event.number + 1);
         } else {
-            // Ends the stream, and with it the replies.
+            // Ending this stream also ends the stream of replies.
             self.producer = None;
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Instant;
 
-/// Names the rings of a race.
+/// The environment variable that holds the name prefix for the rings of a benchmark run.
 const RACE: &str = "DISRUPTOR_RACE";
 
 /// A transport for 64-byte events between processes. Each event carries its number, which the readers check.
@@ -62,7 +62,7 @@ impl Drop for Other {
     }
 }
 
-/// Runs one benchmark shape once. Returns the round-trip percentiles in nanoseconds, or the throughput in
+/// Runs one benchmark scenario once. Returns the round-trip percentiles in nanoseconds, or the throughput in
 /// millions of events per second.
 pub(crate) fn race(name: &str, contender: &dyn Contender, shape: &str, events: u64) -> Vec<f64> {
     static RACES: AtomicU32 = AtomicU32::new(0);

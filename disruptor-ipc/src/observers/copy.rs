@@ -1,6 +1,6 @@
 //! Copies an event with its padding.
 
-/// Copies `bytes` bytes, of which some may be padding. Afterwards, all of them are ordinary bytes.
+/// Copies `bytes` bytes, of which some may be padding. In the copy, all bytes count as initialized.
 ///
 /// Padding is uninitialized in Rust, so ordinary code must not read it as a number. The CPU has no such rule.
 ///

@@ -19,13 +19,13 @@ pub struct TapFile {
     memory: MmapRaw,
 }
 
-/// An observer that holds back a tap.
+/// An observer that the tap waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
     /// Its process.
     pub process: Owner,
-    /// How many of the copied events it has passed.
+    /// The number of copied events that the observer has read.
     pub next: Sequence,
 }
 
@@ -62,7 +62,7 @@ impl TapFile {
         &self.segment.name
     }
 
-    /// Returns the process whose pipeline has the tap.
+    /// Returns the process that owns the tap.
     #[must_use]
     pub fn owner(&self) -> Owner {
         Owner { stage: Some("tap".to_owned()), ..self.segment.owner(PRODUCER) }
@@ -89,7 +89,7 @@ impl TapFile {
     /// Removes the tap if its process is gone. Observers that are still reading it keep access to its events.
     ///
     /// # Errors
-    /// [`Error::Owned`] with the process that owns it.
+    /// [`Error::Owned`] if a live process owns the tap.
     pub fn remove(self) -> Result<(), Error> {
         let owner = self.owner();
         if owner.status.is_alive() {

@@ -9,7 +9,7 @@ use memmap2::MmapRaw;
 use crate::error::Error;
 use crate::segment::Segment;
 
-/// How many observers can hold back the pipeline at a time.
+/// The maximum number of observers that the pipeline can wait for at the same time.
 pub(super) const SEATS: usize = 16;
 
 /// What precedes the slots.

@@ -74,7 +74,7 @@ pub struct Observer<E> {
     event: Box<[u64]>,
     /// The start sequence that the observer has requested, if any. Only used until the first event is read.
     from: Option<Sequence>,
-    /// True once the observer has skipped an event before its start sequence.
+    /// True once the observer has skipped at least one event that precedes its start sequence.
     has_passed: bool,
     /// When the observer last found the tap's process alive.
     last_seen_alive: Instant,
@@ -147,7 +147,7 @@ impl<E: Shareable> Observer<E> {
             match polls {
                 ..100 => std::hint::spin_loop(),
                 100..200 => thread::yield_now(),
-                // A tap that dies wakes nobody.
+                // If the tap's process dies, it sends no wake-up.
                 _ => self
                     .reader
                     .sleep(self.memory.copies(), left.min(LIVENESS_CHECK_INTERVAL), &|| self.has_ended()),
@@ -169,7 +169,7 @@ impl<E: Shareable> Observer<E> {
         }
     }
 
-    /// Returns `None` for an event before the sequence with which the observer begins.
+    /// Returns `None` for an event that precedes the observer's start sequence.
     fn wanted(&mut self, mut seen: Observed<E>) -> Option<Observed<E>> {
         let Some(from) = self.from else { return Some(seen) };
         let Ok(between) = u64::try_from(seen.sequence - from) else {
@@ -187,7 +187,7 @@ impl<E: Shareable> Observer<E> {
         let (mut has_died, mut has_left) = (false, false);
         if now.duration_since(self.last_seen_alive) >= LIVENESS_CHECK_INTERVAL {
             has_died = self.segment.is_dead(PRODUCER);
-            // A tap that is dropped before its pipeline has started also leaves its seat.
+            // A tap that is dropped before its pipeline has started also releases its seat.
             has_left = self.segment.seat(PRODUCER).state() == SeatState::Left;
             if !has_died && !has_left {
                 self.last_seen_alive = now;
@@ -212,7 +212,7 @@ impl<E: Shareable> Observer<E> {
     }
 }
 
-/// Takes one of the seats at which a tap waits for observers, and returns its index.
+/// Takes a free observer seat, which makes the tap wait for this observer. Returns the seat's index.
 fn take_seat(segment: &Segment) -> Result<usize, Error> {
     for index in 0..SEATS {
         if segment.try_take(index + 1, SeatState::Taken)? {

@@ -16,7 +16,7 @@ use crate::options::Options;
 use crate::segment::{PRODUCER, Segment};
 use crate::{Shape, Shareable};
 
-/// The maximum time that a tap sleeps while an observer holds it back.
+/// The maximum time that a tap sleeps while it waits for an observer.
 const MAX_SLEEP: Duration = Duration::from_millis(1);
 
 /// A stage that lets [observers](crate::Observer) read the events of a pipeline. Observers aren't part of the
@@ -99,7 +99,7 @@ impl<E: Shareable> Handler<E> for Tap<E> {
             self.make_room();
         }
         let (copies, words) = (self.memory.copies(), &mut self.event[..Memory::<E>::WORDS]);
-        // SAFETY: both have room for an event.
+        // SAFETY: the source and the destination are both large enough for one event.
         unsafe { copy(std::ptr::from_ref(event).cast(), words.as_mut_ptr().cast(), size_of::<E>()) };
         self.writer.write(copies, sequence, words);
         if end_of_batch {

@@ -60,10 +60,10 @@ where
     }
     let elsewhere = placed.elsewhere();
     segment.keep_seats();
-    // SAFETY: this process has the seats of the producer and of these stages.
+    // SAFETY: this process holds the seats of the producer and of these stages.
     match unsafe { placed.create() } {
         Ok(started) => {
-            // The thread waits for this, and outlives it.
+            // The watch thread is waiting for this message, so the send can't fail.
             let _ = begin.send(elsewhere);
             Ok(started)
         }
@@ -110,9 +110,9 @@ where
     let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     let elsewhere = placed.elsewhere();
     segment.keep_seats();
-    // SAFETY: this process has the seats of these stages.
+    // SAFETY: this process holds the seats of these stages.
     let started = unsafe { placed.attach() }?;
-    // The thread waits for this, and outlives it.
+    // The watch thread is waiting for this message, so the send can't fail.
     let _ = begin.send(elsewhere);
     Ok(started)
 }
@@ -139,7 +139,7 @@ fn find(options: &Options) -> Result<Ring, Error> {
 }
 
 /// Waits until the live processes have detected every process death that ends the pipeline. Otherwise a quick
-/// restart could hide the death from them.
+/// restart could hide the death from those processes.
 fn wait_for_declared_end(ring: &Ring) {
     let (segment, begun) = (ring.segment(), Instant::now());
     let is_pending = |seat: usize| {
@@ -169,8 +169,8 @@ fn has_running_process(ring: &Ring) -> bool {
 fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result<bool, Error> {
     let segment = ring.segment();
     wait_for_declared_end(ring);
-    // Don't take a ring that all processes have left. Taking it could cause another process to attach to the
-    // abandoned ring.
+    // Don't take over a ring that all processes have left. Taking it over could cause another process to
+    // attach to the abandoned ring.
     if ring.has_ended() || ring.is_left() {
         return Ok(false);
     }
@@ -185,7 +185,7 @@ fn resumes<P: Publication>(ring: &Ring, text: &str, options: &Options) -> Result
         return Ok(true);
     }
     if let Some(claims) = Claims::of::<P>().filter(|_| !is_open && differs.is_none()) {
-        // Until they are ended, open claims count as unhandled events.
+        // End the open claims first, because they would otherwise count as unhandled events.
         // SAFETY: the ring was created with the same declaration, and this process has the producer's seat.
         unsafe { claims.end(segment)? };
         // The producers may have died before they notified the other processes.
@@ -243,8 +243,8 @@ where
     if segment.is_new {
         placed.note_roles();
     } else if let Some((there, here)) = placed.difference() {
-        // Wait strategies and thread settings don't affect the events. A build that changes them can resume
-        // the ring once the old build has exited.
+        // Wait strategies and thread settings don't affect the events. A build with different settings can
+        // therefore resume the ring once the old build has exited.
         if !(has_producer && segment.is_alone()) {
             return Err(Error::Differs { ring: ring(), there, here });
         }
@@ -299,10 +299,10 @@ fn check_skipped(topology: &Topology, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Records the policy for each process's death.
+/// Records the `OnDeath` policy of the producer and of each stage.
 fn declare_deaths(segment: &Segment, topology: &Topology, options: &Options) {
     use std::sync::atomic::Ordering::Relaxed;
-    // Relaxed: the ring has no name yet.
+    // Relaxed: no other process can open the ring yet, because its file has no name.
     segment.seat(PRODUCER).on_death.store(options.on_producer_death as u32, Relaxed);
     for word in 0..topology.threads() {
         let name = topology.stages[topology.stage_of(word)].name;

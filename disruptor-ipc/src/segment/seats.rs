@@ -18,7 +18,8 @@ use crate::locks::{self, Lock};
 use crate::options::OnDeath;
 use crate::point;
 
-/// The maximum time that another process may take to update a dead process's seat after locking it.
+/// The maximum time that another process may take to update the seat of a dead process, after it has locked
+/// that seat.
 const DEATH_HANDLING_GRACE: Duration = Duration::from_millis(50);
 
 /// A seat's contents before this process took the seat. A failed start restores them, so that the previous
@@ -129,7 +130,7 @@ impl Segment {
     }
 
     /// Returns the policy to apply now that this seat's process has died. If the death has ended the
-    /// pipeline, the other stages of that process don't wait for a restart either.
+    /// pipeline, the pipeline doesn't wait for the process's other stages to restart either.
     pub(crate) fn on_death(&self, seat: usize) -> OnDeath {
         // Relaxed: the caller has already loaded the seat's state with Acquire ordering.
         let pid = |seat: &Seat| seat.pid.load(Ordering::Relaxed);
@@ -244,7 +245,7 @@ mod tests {
         assert!(locks::lock(&other.file, 0).expect("a lock"));
         assert_eq!(looks.owner(0).status, Status::Dead);
         let refused = looks.take(0).expect_err("the other keeps the lock").to_string();
-        assert!(refused.contains("which has died; another process of the ring holds this part"), "{refused}");
+        assert!(refused.contains("which has died; another process is temporarily holding"), "{refused}");
         other.take(0).expect("it has the lock");
         assert_eq!(looks.owner(0).status, Status::Alive);
     }

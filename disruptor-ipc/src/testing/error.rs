@@ -38,7 +38,7 @@ pub enum Error {
         /// What was found instead.
         found: String,
     },
-    /// A step makes no sense here.
+    /// A step isn't valid in the current state.
     #[error("step {at} is impossible: {step:?}: {reason}")]
     Step {
         /// The index of the step.

@@ -70,7 +70,8 @@ impl FaultTest {
         self
     }
 
-    /// Sets how long a process with work to do may make no progress. The default is one minute.
+    /// Sets how long a process that has work to do may stall before it counts as hung. The default is one
+    /// minute.
     #[must_use]
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
@@ -89,13 +90,13 @@ impl FaultTest {
         [PRODUCER].into_iter().chain(self.stages()).collect()
     }
 
-    /// Makes a schedule of 40 ordered steps from a seed.
+    /// Generates a schedule of 40 ordered steps from a seed.
     #[must_use]
     pub fn ordered(&self, seed: u64) -> Schedule {
         schedule::ordered(seed, 40, &self.processes(), &self.reporting_stages())
     }
 
-    /// Makes a schedule from a seed, with 40 faults while the pipeline runs.
+    /// Generates a schedule from a seed. It injects 40 faults while the pipeline runs freely.
     #[must_use]
     pub fn free(&self, seed: u64) -> Schedule {
         schedule::free(seed, 40, &self.processes())
@@ -130,7 +131,7 @@ impl FaultTest {
         Ok(again)
     }
 
-    /// Runs a schedule, and checks no rule.
+    /// Runs a schedule without checking any rules.
     ///
     /// # Errors
     /// As [`run`](Self::run), except for [`Error::Broken`].

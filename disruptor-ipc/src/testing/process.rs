@@ -19,7 +19,7 @@ use crate::{Error, Options, Processes, Shareable};
 pub(super) const PART: &str = "DISRUPTOR_FAULTS_PART";
 /// The name of the ring.
 pub(super) const RING: &str = "DISRUPTOR_FAULTS_RING";
-/// Set if the processes run freely.
+/// The environment variable that is set in a free run.
 pub(super) const FREE: &str = "DISRUPTOR_FAULTS_FREE";
 
 /// A command from the test to a process.
@@ -30,11 +30,11 @@ pub(super) enum Order {
     Fill,
     Write(usize),
     Show,
-    /// Publishes events until the next order.
+    /// Publishes events until the next command.
     Flow,
     /// Drops the producer.
     End,
-    /// Lets handlers take this number of events.
+    /// Lets handlers handle this number of events.
     Handle(usize),
     /// Lets handlers take all events.
     HandleAll,
@@ -65,7 +65,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     orders: VecDeque<Order>,
-    /// How many events handlers may take.
+    /// The number of events that handlers are currently allowed to handle.
     may_handle: usize,
     may_handle_all: bool,
     monitor: Option<Monitor>,
@@ -89,7 +89,8 @@ impl Part {
         let name = env::var(PART).ok()?;
         let folder = disruptor_crash::directory().expect("the test has set it");
         let options = Options::new(env::var(RING).expect("the test has set it")).folder(folder);
-        // A stage waits for its ring. This can't hang, because the process exits when the test ends.
+        // A stage waits indefinitely for its ring to be created. This can't hang, because the process exits
+        // when the test ends.
         let options = options.wait(std::time::Duration::MAX);
         let stages: &[&str] = if name == PRODUCER { &[] } else { &[&name] };
         let options = options.stages(stages.iter().copied());
@@ -229,7 +230,7 @@ impl Part {
             }
             self.0.changed.notify_all();
         }
-        // Nobody is left to stop this process.
+        // The test has exited, so nothing else would stop this process.
         std::process::exit(1);
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Process {
     pub(super) waits: bool,
     pub(super) is_attached: bool,
     pub(super) is_stopped: bool,
-    /// True if the process dies by itself.
+    /// True if the process was started with a kill point, at which it kills itself.
     pub(super) is_doomed: bool,
 }
 
@@ -50,7 +50,8 @@ pub(super) enum End {
 }
 
 impl Process {
-    /// Starts a process in the directory of the ring. `reports` is a new directory for it alone.
+    /// Starts a process in the directory of the ring. `reports` must be a new directory that only this
+    /// process uses.
     pub(super) fn start(
         program: &Program,
         (part, life): (&str, u32),
@@ -114,7 +115,7 @@ impl Process {
                     self.answered(&event);
                     events.push(event);
                 }
-                // The program may use `tell` for itself.
+                // Ignore other messages, because the program may also call `tell` for its own purposes.
                 Err(_) => {}
             }
         }
@@ -168,7 +169,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Both fail only if it has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

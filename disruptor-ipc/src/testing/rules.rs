@@ -1,4 +1,4 @@
-//! What must hold in every run, whatever its faults.
+//! The invariants that must hold in every run, regardless of the injected faults.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ fn one_owner(ring: &[Entry]) -> Result<(), String> {
         match event {
             Event::Attached { .. } => {
                 if let Some(owner) = owners.insert(process, life) {
-                    return Err(format!("`{process}` has two owners: its lives {owner} and {life}"));
+                    return Err(format!("`{process}` has two owners: its incarnations {owner} and {life}"));
                 }
             }
             Event::Killed | Event::Ended | Event::Failed { .. } if owners.get(process) == Some(&life) => {
@@ -137,7 +137,8 @@ fn no_endless_wait(ring: &[Entry]) -> Result<(), String> {
 }
 
 fn nothing_lost(ring: &[Entry], slots: usize) -> Result<(), String> {
-    // For each stage: which of its processes received the last event, and the next expected sequence.
+    // For each stage: which incarnation of its process received the last event, and the next expected
+    // sequence.
     let mut handled: BTreeMap<&str, (u32, Sequence)> = BTreeMap::new();
     let mut published = 0;
     for entry in ring {

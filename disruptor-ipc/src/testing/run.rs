@@ -58,7 +58,7 @@ struct Member {
     name: String,
     lives: u32,
     process: Option<Process>,
-    /// What has happened and isn't in the trace yet.
+    /// Events that have happened, but haven't been added to the trace yet.
     events: Vec<(u32, Event)>,
 }
 
@@ -167,7 +167,7 @@ impl Run<'_> {
         }
     }
 
-    /// Returns a process that can take orders.
+    /// Returns a process that can accept commands.
     fn live(&mut self, name: &str) -> Result<&mut Process, Error> {
         if self.member(name)?.process.as_ref().is_none_or(|process| process.is_stopped) {
             return Err(self.impossible("this process doesn't run"));
@@ -196,7 +196,7 @@ impl Run<'_> {
         Process::start(&self.test.program, (name, life), (&self.folder, &reports), self.is_free(), dies_at)
     }
 
-    /// Kills a process, if it still lives.
+    /// Kills a process, if it is still alive.
     fn kill(&mut self, name: &str) -> Result<(), Error> {
         if let Some(process) = &mut self.member(name)?.process {
             process.kill()?;
@@ -226,7 +226,7 @@ impl Run<'_> {
         })
     }
 
-    /// Lets a second process try to get a part.
+    /// Starts a second process that tries to take over a part.
     fn rival(&mut self, name: &str) -> Result<Outcome, Error> {
         let mut rival = self.spawn(name, None)?;
         rival.order(Order::Attach);
@@ -310,7 +310,7 @@ impl Run<'_> {
         Ok(outcome)
     }
 
-    /// Waits until no process has anything to do, and records what has happened.
+    /// Waits until all processes are idle, and adds their events to the trace.
     fn settle(&mut self) -> Result<Outcome, Error> {
         let outcome = self.wait_until(|run| Ok(run.is_settled()))?;
         self.write_down();
@@ -342,7 +342,7 @@ impl Run<'_> {
         }
     }
 
-    /// Takes the reports of all processes, and notices those that have ended.
+    /// Collects the reports of all processes, and detects processes that have exited.
     fn collect(&mut self) -> Result<(), Error> {
         for member in &mut self.members {
             let Some(process) = &mut member.process else { continue };
@@ -395,7 +395,7 @@ impl Run<'_> {
                 return true;
             }
             if process.owes.is_some() {
-                // A stage waits for its ring.
+                // A stage is waiting for its ring to be created.
                 return process.owes == Some(Order::Attach) && name != PRODUCER && ring.is_none();
             }
             if process.waits {
@@ -454,7 +454,7 @@ impl Run<'_> {
     /// Returns how many different events of the current ring a stage has reported.
     fn handled(&self, stage: &str) -> Sequence {
         let ring = self.trace.rings().last().unwrap_or_default();
-        // The trace may end with a ring that is gone.
+        // The last ring in the trace may no longer exist.
         let steps = ring.last().map_or(0, |entry| entry.step)..self.at;
         if self.trace.schedule.steps[steps].contains(&Step::Finish) {
             return 0;

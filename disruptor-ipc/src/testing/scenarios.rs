@@ -1,4 +1,4 @@
-//! The usual failures between processes, one by one.
+//! Schedules for common multi-process failures, one failure at a time.
 
 use super::FaultTest;
 use super::schedule::{Condition, PRODUCER, Schedule, Step};
@@ -37,7 +37,7 @@ impl Scenario {
         Self::PublishBeforeReady,
     ];
 
-    /// Returns the steps for the pipeline of a test, which needs a stage that reports.
+    /// Returns the scenario's steps for a test's pipeline. The pipeline must have a reporting stage.
     ///
     /// # Panics
     /// If no stage reports.

@@ -61,7 +61,7 @@ pub enum Step {
     },
     /// Publishes what [`Write`](Self::Write) has written.
     Show,
-    /// Lets a reporting handler take this number of events, or as many as are available.
+    /// Lets a reporting handler handle this number of events, or as many as are available.
     Handle {
         /// The stage.
         process: String,
@@ -141,7 +141,7 @@ pub enum Condition {
         /// How many.
         events: i64,
     },
-    /// Every stage has a live process, or not.
+    /// Checks whether every stage has a live process.
     Ready {
         /// Whether all have one.
         ready: bool,
@@ -249,7 +249,7 @@ enum Life {
     Stopped,
 }
 
-/// Makes a schedule of ordered steps from a seed. `reporting` are the stages whose handlers report.
+/// Generates a schedule of ordered steps from a seed. `reporting` are the stages whose handlers report.
 pub(super) fn ordered(seed: u64, steps: usize, processes: &[&str], reporting: &[&str]) -> Schedule {
     let mut random = Random::new(seed);
     let mut lives = vec![Life::None; processes.len()];
@@ -260,7 +260,7 @@ pub(super) fn ordered(seed: u64, steps: usize, processes: &[&str], reporting: &[
         let action = random.below(8);
         let step = match (*life, action) {
             (Life::None, 0) => {
-                // An attempt to attach that is dropped.
+                // An attempt to attach that is aborted.
                 made.push(Step::start_until(process, "seat.locked"));
                 Step::attach(process)
             }
@@ -300,7 +300,7 @@ pub(super) fn ordered(seed: u64, steps: usize, processes: &[&str], reporting: &[
     Schedule::ordered(made)
 }
 
-/// Makes a schedule of faults from a seed, for processes that run freely.
+/// Generates a schedule of faults from a seed, for processes that run freely.
 pub(super) fn free(seed: u64, faults: usize, processes: &[&str]) -> Schedule {
     let mut random = Random::new(seed);
     let mut made: Vec<_> =

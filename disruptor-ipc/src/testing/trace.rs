@@ -1,4 +1,4 @@
-//! What the processes of a run have done, to be kept, compared and replayed.
+//! Traces, which record what the processes of a run did. A trace can be saved, compared and replayed.
 
 use std::fmt;
 use std::fs;
@@ -42,13 +42,13 @@ pub struct Entry {
 #[serde(tag = "event", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Event {
-    /// The process has its part of the ring.
+    /// The process has taken its part of the ring.
     Attached {
         /// For the producer: the sequence of its first event.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next: Option<Sequence>,
     },
-    /// The process didn't get its part.
+    /// The process failed to take its part of the ring.
     Refused {
         /// The name of the [`Error`](crate::Error).
         error: String,
@@ -57,26 +57,26 @@ pub enum Event {
     Full,
     /// Events are claimed and written, and not published.
     Written {
-        /// The sequence of the first one.
+        /// The sequence of the first event.
         first: Sequence,
         /// How many.
         events: usize,
     },
     /// Events are published.
     Published {
-        /// The sequence of the first one.
+        /// The sequence of the first event.
         first: Sequence,
         /// How many.
         events: usize,
     },
     /// A handler has taken events.
     Handled {
-        /// The sequence of the first one.
+        /// The sequence of the first event.
         first: Sequence,
-        /// What the handler has said about each.
+        /// The text that the handler reported for each event.
         said: Vec<String>,
     },
-    /// What the process sees of the ring.
+    /// The process's view of the ring.
     Sees {
         /// How many events are published.
         published: Sequence,
@@ -134,14 +134,14 @@ pub enum Difference {
     Run {
         /// The step of the first trace.
         expected: Option<Box<Step>>,
-        /// The step of the second one.
+        /// The step of the second trace.
         found: Option<Box<Step>>,
     },
     /// One trace has more entries than the other. Their common entries are equal.
     Count {
-        /// How many entries the first one has.
+        /// The number of entries in the first trace.
         expected: usize,
-        /// How many the second one has.
+        /// The number of entries in the second trace.
         found: usize,
     },
     /// An entry differs.
@@ -150,7 +150,7 @@ pub enum Difference {
         at: usize,
         /// The entry of the first trace.
         expected: Box<Entry>,
-        /// The entry of the second one.
+        /// The entry of the second trace.
         found: Box<Entry>,
     },
 }
@@ -247,10 +247,10 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Run { expected, found } => {
-                write!(f, "these are different runs: {expected:?}, and here {found:?}")
+                write!(f, "the runs differ: expected {expected:?}, found {found:?}")
             }
             Self::Count { expected, found } => {
-                write!(f, "the same up to the end of one, but {expected} entries, and here {found}")
+                write!(f, "one trace is a prefix of the other: expected {expected} entries, found {found}")
             }
             Self::Content { at, expected, found } => {
                 write!(f, "entry {at} was {expected:?}, and is {found:?}")

@@ -214,7 +214,8 @@ fn released_poller_does_not_come_back() {
 #[test]
 fn skipped_poller_comes_back_where_the_skipping_ends() {
     within("skipped poller comes back where the skipping ends", || {
-        // Skipping must continue while the poller starts; the two overlap in some rounds only.
+        // The dead stage's events must still be skipped while the poller starts. The two overlap only in some
+        // rounds, so repeat the test.
         for _ in 0..10 {
             let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
             let options = Options::new("numbers").folder(folder.path()).on_death("look", OnDeath::Skip);

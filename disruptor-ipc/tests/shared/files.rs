@@ -125,7 +125,7 @@ fn ring_is_never_removed_from_under_a_restarted_producer() {
             let is_removed = removes.join().expect("no panic").is_ok();
             let named = Ring::open(&options).expect("the producer's ring has the name");
             assert_eq!(named.snapshot().published, if is_removed { 0 } else { 3 });
-            // Nobody is left to wait for.
+            // No other process is left, so there is nothing to wait for.
             drop(started.1.halt_within(std::time::Duration::ZERO));
         }
     });

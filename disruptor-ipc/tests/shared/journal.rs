@@ -67,7 +67,8 @@ fn part() {
             let pipeline = Fused { before, journal, after, business: Elsewhere }.pipeline();
             pipeline.attach(options("bank")).map(|it| it.join().map(drop))
         }
-        // A gateway that recovers, deposits, and dies once the deposit is booked.
+        // This part is a gateway. It recovers its state, publishes a deposit, and dies once the deposit is
+        // booked.
         _ => {
             let mut options = options("bank");
             if part == "recovering" {
@@ -149,7 +150,7 @@ fn a_journal_that_was_changed_meanwhile_stops_the_pipeline() {
     drop(producer);
     let _other = Other::start("handler 3", folder.path());
     let failure = running.join().err().expect("event 2 isn't taken for 99").to_string();
-    assert!(failure.contains("the journal holds a different one"), "{failure}");
+    assert!(failure.contains("the journal holds a different event"), "{failure}");
     assert_eq!(stored(folder.path()), [1, 99]);
 }
 

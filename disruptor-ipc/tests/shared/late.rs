@@ -1,4 +1,4 @@
-//! Every wait has a deadline, and its error identifies the process that held it up.
+//! Every wait has a deadline, and its error identifies the process that blocked the call.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn part() {
     }
 }
 
-/// Returns the stage, process id and status of the only process that held the call up.
+/// Returns the stage, process id and status of the only process that blocked the call.
 fn only(waits_for: &[Owner]) -> (Option<&str>, u32, Status) {
     let [Owner { stage, pid, status, .. }] = waits_for else { panic!("one: {waits_for:?}") };
     (stage.as_deref(), *pid, *status)

@@ -9,7 +9,7 @@ use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, TapFile, Watch};
 use disruptor_pipeline::{Filter, Handler as _, disruptor};
 use testkit::within;
 
-/// The padding between the fields has no value of its own.
+/// The padding between the fields is uninitialized.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Shareable)]
 struct Event {
     small: u8,
@@ -106,7 +106,7 @@ fn observer_begins_where_it_wants() {
     within("observer begins where it wants", || {
         let (_folder, options) = place();
         let tap = Tap::<Event>::create(&options, 64).expect("it is free");
-        // Keeps the file after the end.
+        // This keeps the tap's file open after the stream has ended.
         let from = |sequence| {
             Observer::<Event>::open(Watch::new(&options).starting_at(sequence)).expect("it is there")
         };
@@ -148,7 +148,7 @@ fn tap_without_observers_waits_for_nobody() {
 fn observer_behind_a_filter_misses_nothing() {
     within("observer behind a filter misses nothing", || {
         let (_folder, options) = place();
-        // Short gaps, and gaps that are longer than the tap.
+        // The filter creates short gaps, and gaps that are longer than the tap's ring.
         let is_kept = |number: &u64| number % 3 == 1 && number % 100 < 50;
         let keep = move |event: &Event, _: i64, _: bool| {
             if is_kept(&event.number) { Filter::Pass } else { Filter::Withhold }
@@ -178,7 +178,7 @@ fn observer_starts_at_a_sequence_of_a_stream_with_gaps() {
         observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
     };
     let early = from(105);
-    // As after a restart, downstream of a filter.
+    // These sequences simulate a restart, and an upstream filter.
     for sequence in [100, 101, 110, 111, 500] {
         tap.on_event(&0, sequence, true).expect("it never fails");
     }

@@ -159,7 +159,7 @@ fn part() {
     }
 }
 
-/// Returns the numbers of all events that the part still prints.
+/// Returns the numbers of all remaining events that the child process prints.
 fn lines_until_joined(part: &mut Other) -> Vec<u64> {
     let lines = std::iter::from_fn(|| Some(part.line()).filter(|line| line != "joined"));
     lines.filter_map(|line| line.split(' ').nth(1)?.parse().ok()).collect()
@@ -324,7 +324,7 @@ fn monitor_in_each_process_sees_the_stages_of_all() {
         let folder = folder();
         let options = Options::new("trades").folder(folder.path());
         let trades = || Trades { double: double as Double, book: |_: &Trade, _: i64, _: bool| {} }.pipeline();
-        // Both ends are in this process, each with a separate mapping.
+        // Both ends of the ring are in this process, each with a separate mapping.
         let (mut producer, one) = trades().create(options.clone().stages(["double"])).expect("it starts");
         let other = trades().attach(options.clone().stages(["book"])).expect("it attaches");
         for _ in 0..10 {

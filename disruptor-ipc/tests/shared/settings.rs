@@ -100,7 +100,7 @@ fn process_whose_waits_or_threads_differ_is_refused() {
     );
     let owners = Ring::open(&options).expect("it is there").owners();
     assert!(owners[1..].iter().all(|owner| owner.status == Status::Absent), "{owners:?}");
-    // Nobody has to wake either of these waits.
+    // Neither of these wait strategies needs wake-ups.
     let _running = Spins { first, second }.pipeline().attach(&options).expect("it attaches");
 }
 

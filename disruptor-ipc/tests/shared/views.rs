@@ -20,7 +20,7 @@ disruptor! {
     < check -> tally -> (here, there) >
 }
 
-/// Returns what a snapshot says of the ring and of each stage.
+/// Returns a snapshot's values for the ring and for each stage.
 fn stages(snapshot: &Snapshot) -> String {
     let stages = snapshot.stages.iter();
     let stages = stages.map(|stage| format!("{} {} {}", stage.stage, stage.cursor, stage.backlog));

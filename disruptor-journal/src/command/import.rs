@@ -19,8 +19,8 @@ const BATCH_EVENTS: u64 = 1_024;
 /// Returns the error of the first read.
 pub fn decoded<R: Read>(file: R) -> io::Result<impl Read + use<R>> {
     let mut file = BufReader::with_capacity(1 << 16, file);
-    // Without a byte order mark, rely on the first character being ASCII, as it is in every file that is read
-    // here.
+    // Without a byte order mark, detect the encoding from the first character, which is ASCII in every
+    // supported file.
     let encoding = match file.fill_buf()? {
         [first, 0, ..] if *first != 0 => Some(encoding_rs::UTF_16LE),
         [0, second, ..] if *second != 0 => Some(encoding_rs::UTF_16BE),
@@ -35,13 +35,15 @@ pub fn decoded<R: Read>(file: R) -> io::Result<impl Read + use<R>> {
 pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)> {
     let mut lines = BufReader::with_capacity(1 << 20, decoded(file)?);
     let mut journal: Option<Journal> = None;
-    // The last event, which is written once it is known whether another one follows.
+    // Hold back each event until the next line is read, to know whether it is the last event.
     let mut last: Option<Vec<u8>> = None;
     let (mut added, mut known, mut line, mut bytes) = (0, 0, String::new(), Vec::new());
     for number in 1_u64.. {
         line.clear();
         let wrong = |what: &str| {
-            io::Error::other(format!("line {number}: {what}; `journal export` writes such lines"))
+            io::Error::other(format!(
+                "line {number}: {what}; expected a line in the format of `journal export`"
+            ))
         };
         if lines.read_line(&mut line).map_err(|error| wrong(&error.to_string()))? == 0 {
             break;

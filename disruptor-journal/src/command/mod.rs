@@ -100,7 +100,7 @@ pub type Describe = fn(Sequence, &[u8]) -> Option<String>;
 pub struct Settings {
     /// Print JSON.
     pub json: bool,
-    /// Describes events, if it is known what they are.
+    /// Formats events for display, if their type is known.
     pub describe: Option<Describe>,
 }
 
@@ -119,7 +119,7 @@ impl Command {
         }
     }
 
-    /// Runs the command. Returns false if the journal is damaged, which is then part of the output.
+    /// Runs the command. Returns false if the journal is damaged. The output then describes the damage.
     ///
     /// # Errors
     /// Returns the cause if the journal can't be read or changed, or `out` can't be written.
@@ -176,7 +176,7 @@ fn named(file: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot open {}: {error}", file.display()))
 }
 
-/// Preserves the error's kind, which shows whether the reader of the output has gone away.
+/// Preserves the error's kind, which shows whether the output pipe was closed.
 fn io_error(error: Error) -> io::Error {
     match &error {
         Error::Io { source, .. } => io::Error::new(source.kind(), error.to_string()),
@@ -256,7 +256,7 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
     Ok(true)
 }
 
-/// A progress bar over all segments of a journal, on a terminal.
+/// Returns a progress bar for all segments of a journal. It is shown only on a terminal.
 fn bar(directory: &Path) -> ProgressBar {
     let bytes = std::fs::read_dir(directory).map_or(0, |entries| {
         let files = entries.filter_map(Result::ok).map(|entry| entry.path());
@@ -266,7 +266,7 @@ fn bar(directory: &Path) -> ProgressBar {
     bar_of(bytes)
 }
 
-/// A progress bar over this number of bytes, on a terminal.
+/// Returns a progress bar for this number of bytes. It is shown only on a terminal.
 fn bar_of(bytes: u64) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();

@@ -1,4 +1,4 @@
-//! Prints what the tools find, as text or JSON.
+//! Prints the results of the tools, as text or JSON.
 
 use std::io::{self, Write};
 use std::path::Path;

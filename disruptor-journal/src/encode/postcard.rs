@@ -14,14 +14,15 @@ use crate::buffer::Buffer;
 
 /// Encodes a value with `postcard`. Needs the feature `postcard`.
 ///
-/// An event must encode to the same bytes each time, since a replay into a pipeline compares them: avoid maps
-/// whose order changes from run to run (`HashMap`).
+/// An event must encode to the same bytes each time, because a replay into a pipeline compares the bytes.
+/// Avoid maps whose order changes from run to run (`HashMap`).
 ///
 /// # Errors
-/// Any error from the type's `Serialize`. It also fails for a value that [`from_postcard`] could not decode:
-/// one with a field that `skip_serializing_if` omits, with `#[serde(tag = "…")]` or `#[serde(flatten)]`, or
-/// with a `serde_json::Value`. Other undecodable types, including `#[serde(untagged)]`, cannot be detected
-/// while encoding: use [`with_checked_postcard`], or test your events with [`check_postcard`].
+/// Any error from the type's `Serialize`. It also fails for a value that [`from_postcard`] could not decode.
+/// That is the case if `skip_serializing_if` omits a field, if the type uses `#[serde(tag = "…")]` or
+/// `#[serde(flatten)]`, or if it contains a `serde_json::Value`. Other undecodable types, including
+/// `#[serde(untagged)]`, cannot be detected while encoding: use [`with_checked_postcard`], or test your
+/// events with [`check_postcard`].
 #[inline]
 pub fn with_postcard<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError> {
     strict::write(value, into)
@@ -99,8 +100,8 @@ fn changed<T>() -> BoxError {
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
         postcard::Error::WontImplement => BoxError::from(format!(
-            "a `{}` cannot be decoded: it asks which type comes next, and postcard stores no types \
-             (`#[serde(untagged)]`, `tag` and `flatten` ask for them)",
+            "a `{}` cannot be decoded: it needs type information, and postcard stores no types \
+             (`#[serde(untagged)]`, `tag` and `flatten` all need them)",
             type_name::<T>()
         )),
         error => error.into(),

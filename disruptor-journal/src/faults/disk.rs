@@ -1,6 +1,6 @@
-//! A simulated disk under the files of a test, with Linux's rules: written bytes stay in the page cache until
-//! a sync. Data that a failed sync has lost is marked clean and remains readable, until it is evicted or the
-//! machine restarts.
+//! A simulated disk for the files of a test. As on Linux, written bytes stay in the page cache until a sync.
+//! Data that a failed sync has lost is marked clean and remains readable, until it is evicted or the machine
+//! restarts.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ const PAGE: u64 = 4096;
 
 struct Disk {
     directory: PathBuf,
-    /// The pages whose cached contents differ from the disk, by the file's inode and the page number.
+    /// The pages whose cached contents differ from the disk, keyed by inode and page number.
     pages: HashMap<(u64, u64), Page>,
 }
 
@@ -47,8 +47,8 @@ pub fn restart(directory: &Path) {
     }
 }
 
-/// Bytes are about to be written. As on ext4, a write to a lost page stays in the page cache, until the page
-/// is evicted or overwritten with direct I/O.
+/// Called before bytes are written. As on ext4, a write to a lost page stays in the page cache, until the
+/// page is evicted or overwritten with direct I/O.
 pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_direct: bool) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -64,7 +64,7 @@ pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_di
     }
 }
 
-/// A sync of a file has succeeded or failed.
+/// Called after a sync of a file has succeeded or failed.
 pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -77,7 +77,7 @@ pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
     }
 }
 
-/// Bytes of a file were read with direct I/O, from a page-aligned offset.
+/// Called after bytes were read with direct I/O, from a page-aligned offset.
 pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
     for disk in disks().iter().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
@@ -89,7 +89,7 @@ pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
     }
 }
 
-/// The kernel is advised to evict part of a file from the page cache.
+/// Called when the kernel is advised to evict part of a file from the page cache.
 pub(crate) fn drops(file: &File, path: &Path, range: Range<u64>) {
     for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();

@@ -17,7 +17,8 @@ use crate::shared::Shared;
 use crate::storage::Directory;
 use watch::Watch;
 
-/// Reads a journal from any sequence on, and continues as new events become durable. Nothing is read twice.
+/// Reads a journal starting at any sequence, and continues as new events become durable. Nothing is read
+/// twice.
 ///
 /// ```
 /// use std::time::Duration;
@@ -50,9 +51,9 @@ pub struct Follow {
 /// Where a follower gets the durable position from.
 #[derive(Debug)]
 enum Source {
-    /// From the writer, in its own process.
+    /// From the writer, if it runs in the same process.
     Writer(Arc<Shared>),
-    /// From the writer's file, in another process.
+    /// From the progress file, if the writer runs in another process.
     File(Progress),
 }
 
@@ -66,7 +67,8 @@ impl Source {
 }
 
 impl Follow {
-    /// Follows the journal in this directory from a sequence on. Its writer may be in another process.
+    /// Follows the journal in this directory, starting at the given sequence. Its writer may be in another
+    /// process.
     ///
     /// Retention doesn't wait for a follower that was opened this way. If the follower falls far behind, it
     /// gets [`Error::Gone`].
@@ -198,7 +200,8 @@ impl Tail {
         self.shared.durable()
     }
 
-    /// Follows the journal from a sequence on. Retention keeps what the follower hasn't read.
+    /// Follows the journal, starting at the given sequence. Retention keeps all events that the follower
+    /// hasn't read.
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there is no such event.
@@ -214,7 +217,7 @@ impl Tail {
         locate::first_sequence(&self.location.directory()?)
     }
 
-    /// Makes retention keep all events from this sequence on, up to
+    /// Makes retention keep all events starting at this sequence, up to a total of
     /// [`Options::keep_at_most`](crate::Options::keep_at_most) bytes. Each call replaces the previous call's
     /// sequence.
     pub fn keep_from(&self, sequence: Sequence) {

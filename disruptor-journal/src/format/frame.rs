@@ -52,7 +52,7 @@ pub struct Frame {
     pub kind: Kind,
     /// The number of its segment.
     pub segment: u64,
-    /// How often the journal had been opened when the frame was written.
+    /// The number of times that the journal had been opened for writing when this frame was written.
     pub epoch: u64,
     /// The sequence of its first event. For a mark, the sequence of the next event.
     pub first: Sequence,
@@ -112,14 +112,14 @@ impl Frame {
 pub(crate) enum Found {
     /// Zeroes: nothing was written here yet.
     Blank,
-    /// No frame of this segment, with the reason.
+    /// The bytes aren't a frame of this segment. The value gives the reason.
     Nothing(&'static str),
-    /// Perhaps a frame, with a body of this many bytes including padding.
+    /// A possible frame, whose body has this many bytes including padding.
     Candidate(u64),
 }
 
 impl Head {
-    /// Reads any bytes as a head.
+    /// Interprets the bytes as a frame head, without validating them.
     pub(crate) fn read(bytes: &[u8; HEAD as usize]) -> Self {
         Self::read_from_bytes(bytes).expect("as long as a head")
     }
@@ -161,7 +161,8 @@ impl Head {
         })
     }
 
-    /// Covers journal, segment and epoch, the head after the checksum, and the body.
+    /// Computes the checksum. It covers the journal id, the segment number, the epoch, the rest of the head,
+    /// and the body.
     fn checksum(&self, journal: u64, body: &[u8]) -> u32 {
         let mut salt = [0; 24];
         salt[..8].copy_from_slice(&journal.to_le_bytes());

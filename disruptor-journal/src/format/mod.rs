@@ -14,7 +14,7 @@ pub(crate) const VERSION: u32 = 1;
 /// Each frame begins at a multiple of this.
 pub(crate) const ALIGN: u64 = 8;
 
-/// Rounds `length` up to where a frame may begin.
+/// Rounds `length` up to the alignment of frames.
 pub(crate) const fn aligned(length: u64) -> u64 {
     length.next_multiple_of(ALIGN)
 }

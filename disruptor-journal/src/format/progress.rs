@@ -1,4 +1,4 @@
-//! A small file that says how far a journal is durable. Followers in other processes read it.
+//! A small file that records a journal's durable position. Followers in other processes read it.
 //!
 //! | offset | bytes | content |
 //! |---|---|---|
@@ -26,7 +26,7 @@ pub(crate) const NAME: &str = "progress";
 const MAGIC: &[u8; 8] = b"DPJPROGR";
 const SIZE: usize = 32;
 
-/// How often a read is retried when it races with a write.
+/// How many times a read is retried when it races with a write.
 const MAX_ATTEMPTS: usize = 100;
 
 /// Writes the file.
@@ -46,7 +46,8 @@ impl ProgressFile {
 
     /// Records that everything below `durable` is on the disk.
     ///
-    /// A failed write loses no data. Followers in other processes then see these events after the next batch.
+    /// If this write fails, no data is lost. Followers in other processes just don't see these events until
+    /// the next batch.
     pub(crate) fn write(&self, durable: Sequence) {
         let _ = self.file.write_all_at(&encode(self.journal, durable), 0);
     }

@@ -12,7 +12,7 @@ use crate::storage::{self, BLOCK, Entry, to_block};
 /// The size of one read in bytes.
 const READ_BYTES: usize = 1 << 20;
 
-/// The size of one read at the live end of a journal, where little is written yet.
+/// The size of one read in bytes when following a live journal, where little new data is expected.
 const LIVE_READ_BYTES: usize = 32 << 10;
 
 /// What was found at an offset of a segment.
@@ -161,8 +161,8 @@ impl SegmentReader {
         self.bytes(at + frame::HEAD, frame.length as usize)
     }
 
-    /// Searches from an offset on for an intact frame that satisfies `is_it`. Also returns the offset after
-    /// the last nonzero byte.
+    /// Searches for an intact frame that satisfies `is_it`, starting at an offset. Also returns the offset
+    /// after the last nonzero byte.
     ///
     /// # Errors
     /// [`Error::Io`]

@@ -1,4 +1,4 @@
-//! The file `ring`, which ties the current batch of a shared ring to the journal's sequences.
+//! The file `ring`, which maps the current batch of a shared ring to journal sequences.
 //! `docs/reference/journal-format.md` describes its format.
 //!
 //! The file is never synced. It only has to survive a process crash, because a reboot also removes the ring.
@@ -61,7 +61,7 @@ impl RingFile {
     }
 
     /// Returns `None` unless the file has a record of this journal. Only a power failure can leave a partial
-    /// record, and in that case the ring that it names is gone.
+    /// record, and in that case the shared ring no longer exists either.
     pub(crate) fn read(&self) -> Result<Option<RingBatch>, Error> {
         let mut record = Record::new_zeroed();
         match self.file.read_exact_at(record.as_mut_bytes(), 0) {

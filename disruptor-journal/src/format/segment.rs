@@ -9,7 +9,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::VERSION;
 use crate::error::Error;
 
-/// The bytes before the first frame: a whole block, so that writing a frame never touches the head.
+/// The size of the segment head in bytes. It is a whole block, so that writing a frame never touches the
+/// head.
 pub(crate) const HEAD: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"DPJSEGMT";
@@ -104,7 +105,7 @@ impl SegmentHead {
             return Err(damaged(format!("the head of segment {}", head.id)));
         }
         if head.size != length {
-            return Err(damaged(format!("a file of {length} bytes, of which {} were made", head.size)));
+            return Err(damaged(format!("a file of {length} bytes, instead of the original {}", head.size)));
         }
         Ok(head)
     }

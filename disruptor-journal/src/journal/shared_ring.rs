@@ -2,8 +2,8 @@
 //! stage.
 //!
 //! Before a batch is written, the stage records where the batch begins in the ring and in the journal. If the
-//! next process finds the ring at the same checkpoint, the ring will redeliver every event that was journaled
-//! after the recorded position.
+//! ring is still at the same checkpoint when the stage restarts, the ring will redeliver every event that was
+//! journaled after the recorded position.
 
 use disruptor_runtime::processes::Checkpoint;
 
@@ -20,7 +20,7 @@ pub(super) struct SharedRing {
 }
 
 impl Journal {
-    /// Records the batch that begins, if this thread runs a stage of a shared ring.
+    /// Records the start of a batch, if this thread runs a stage of a shared ring.
     pub(super) fn begin_shared_batch(&mut self) -> Result<(), Error> {
         let Some(at) = Checkpoint::current().filter(|_| self.failed.is_none()) else { return Ok(()) };
         let file = match self.shared_ring.take().filter(|known| known.batch.ring == at.ring) {

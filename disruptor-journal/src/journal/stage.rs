@@ -1,9 +1,9 @@
 //! The journal as a stage of a pipeline.
 //!
-//! A stage that sees batch boundaries passes on only complete batches. If a batch fails in the middle,
-//! downstream stages see none of its events. Every journal error is a [`Fatal`], which `on_error` can't skip.
-//! As a result, the stage's cursor passes an event only when the event is as durable as the
-//! [`SyncPolicy`](crate::SyncPolicy) promises.
+//! Because this stage is notified of batch boundaries, it releases only complete batches to downstream
+//! stages. If a batch fails in the middle, downstream stages see none of its events. Every journal error is a
+//! [`Fatal`], which `on_error` can't skip. As a result, the stage's cursor passes an event only when the
+//! event is as durable as the [`SyncPolicy`](crate::SyncPolicy) promises.
 
 use disruptor_runtime::{BoxError, Fatal, Handler, HandlerResult, Sequence};
 
@@ -16,7 +16,7 @@ use crate::journal::Journal;
 pub(crate) struct Turn {
     /// All events below this sequence are in the journal. They may be redelivered when a batch is rewound.
     done: Sequence,
-    /// The last event of the batch that hasn't ended yet.
+    /// The last event received in the current, unfinished batch.
     last: Sequence,
     /// A batch has begun, and its first event hasn't arrived yet.
     begins: bool,
@@ -25,8 +25,8 @@ pub(crate) struct Turn {
 }
 
 impl Journal {
-    /// Returns the journal as a stage: `journal(&raw, end_of_batch) = journal.stage();`. For pipelines that
-    /// are started with `run`; with `spawn`, use [`into_stage`](Self::into_stage).
+    /// Returns the journal as a stage: `journal(&raw, end_of_batch) = journal.stage();`. Use this for
+    /// pipelines that are started with `run`. With `spawn`, use [`into_stage`](Self::into_stage).
     ///
     /// ```
     /// use disruptor_journal::{Journal, Options};
@@ -101,8 +101,8 @@ impl Journal {
         self.turn.last = sequence;
         self.append_from(Some(sequence), end_of_batch, encode).map_err(Fatal::from)?;
         if self.writer.is_empty() {
-            // The event is written (because its batch has ended or is large), or was already stored (because
-            // it is being replayed).
+            // The event is now in the journal. Either its batch has ended or was large enough to be written
+            // early, or the event is being replayed.
             self.turn.done = sequence + 1;
         }
         Ok(())
@@ -169,7 +169,7 @@ impl<F> With<F> {
         &self.journal
     }
 
-    /// Returns the journal without the function.
+    /// Discards the encoding function, and returns the journal.
     pub fn into_journal(self) -> Journal {
         self.journal
     }

@@ -18,7 +18,7 @@ impl Index {
         }
     }
 
-    /// Returns the offset of a frame at or before the one with this sequence.
+    /// Returns the offset of an indexed frame that is at or before the frame with this sequence.
     pub(crate) fn at_or_before(&self, sequence: Sequence) -> Option<u64> {
         // A mark has the same sequence as the event after it. An entry with an equal sequence therefore
         // points either to the event's frame or to a mark before that frame.

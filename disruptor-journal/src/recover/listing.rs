@@ -40,7 +40,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Fails if the segment before this one is missing.
+    /// Fails if the preceding segment is missing.
     pub(crate) fn comes_next(&self, directory: &Directory, place: usize) -> Result<(), Error> {
         let due = self.segments[0].0 + place as u64;
         if self.segments[place].0 == due {

@@ -11,7 +11,7 @@ use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment::{HEAD, SegmentHead};
 use crate::storage::{Directory, Entry};
 
-/// How often a listing is retried because retention has removed a listed file.
+/// How many times to retry a directory listing if retention has removed a listed file.
 const MAX_ATTEMPTS: usize = 100;
 
 /// Returns the segment that holds this sequence, or will hold it.
@@ -20,7 +20,8 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
         let segments = Listing::of(directory)?.segments;
         let (mut low, mut high) = (0, segments.len());
         let mut best = None;
-        // Segments without frames are always the last ones, so the search treats them as too high.
+        // Segments without frames are always the last ones, so the binary search treats them as beginning
+        // after the sequence.
         while low < high {
             let middle = low + (high - low) / 2;
             match begin(&segments[middle].1, segments[middle].0)? {
@@ -47,7 +48,8 @@ pub(crate) fn behind(directory: &Directory, head: &SegmentHead) -> Result<Survey
     found.ok_or_else(|| Error::damaged(&path, HEAD, "the first frame of a segment", "none"))
 }
 
-/// Returns the sequence of the first event, or of the next one if the journal is empty.
+/// Returns the sequence of the journal's first event. If the journal is empty, returns the next sequence to
+/// be written.
 pub(crate) fn first_sequence(directory: &Directory) -> Result<Sequence, Error> {
     let first = retry(|| match Listing::of(directory)?.segments.first() {
         Some((id, path)) => begin(path, *id),

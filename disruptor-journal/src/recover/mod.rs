@@ -2,9 +2,9 @@
 //!
 //! A frame continues the chain if it has the next sequence and its epoch isn't lower than the previous
 //! frame's. Any data after the end of the chain is a *torn tail*, unless it contains an intact frame which
-//! proves that durable data is missing. There are two such proofs. The frame's head may record a durable
-//! sequence beyond the end of the chain. Or the frame may have a later epoch, and an epoch begins only after
-//! its opening mark is durable. In both cases the journal has *damage*, and no file is changed.
+//! proves that durable data is missing. A frame proves this if its head records a durable sequence beyond the
+//! end of the chain. A frame with a later epoch also proves it, because an epoch begins only after its
+//! opening mark is durable. In both cases the journal has *damage*, and no file is changed.
 
 mod index;
 pub(crate) mod index_file;
@@ -29,7 +29,7 @@ use crate::storage::{Directory, Entry};
 use settle::Settle;
 use walk::Walk;
 
-/// Where a crash has torn a journal: after its last intact frame.
+/// The location of a torn tail: the incomplete data that a crash has left after the last intact frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Torn {
     /// The file.
@@ -48,7 +48,8 @@ pub struct Torn {
 pub(crate) struct Surveyed {
     pub(crate) path: Entry,
     pub(crate) head: SegmentHead,
-    /// The sequence of its first event, or of the next one if it has none.
+    /// The sequence of the segment's first event. For an empty segment, this is the next sequence to be
+    /// written.
     pub(crate) first: Sequence,
     /// The sequence after its last event.
     pub(crate) end: Sequence,
@@ -65,11 +66,12 @@ pub(crate) struct Survey {
     pub(crate) journal: u64,
     /// The segments of the chain. The chain ends in the last of these segments.
     pub(crate) segments: Vec<Surveyed>,
-    /// Later segments: prepared ahead, or with events that were never durable.
+    /// The segments after the end of the chain. They were either preallocated, or contain events that were
+    /// never durable.
     pub(crate) beyond: Vec<Beyond>,
     pub(crate) chain: Chain,
     pub(crate) torn: Option<Torn>,
-    /// The first damage. The chain ends before it.
+    /// The first damage found. The chain ends just before it.
     pub(crate) damage: Option<Box<Damage>>,
 }
 
@@ -86,11 +88,11 @@ pub(crate) struct Beyond {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Chain {
     pub(crate) epoch: u64,
-    /// The next sequence, which the first frame sets.
+    /// The next expected sequence. `None` until the first frame has been read.
     next: Option<Sequence>,
     /// The last frame is the mark of a closed journal.
     pub(crate) is_closed: bool,
-    /// Everything below was durable when the last frame was written.
+    /// All events below this sequence were durable when the last frame was written.
     pub(crate) durable: Sequence,
 }
 
@@ -115,7 +117,7 @@ impl Chain {
         self.durable = frame.durable;
     }
 
-    /// True if this frame, found after the end of the chain, proves that something durable is missing.
+    /// True if this frame, found after the end of the chain, proves that durable data is missing.
     fn is_broken_by(&self, frame: &Frame) -> bool {
         frame.epoch > self.epoch || frame.durable > self.next()
     }
@@ -134,7 +136,7 @@ pub(crate) fn survey_to_write(directory: &Directory, check: Check) -> Result<Sur
 }
 
 impl Survey {
-    /// The state of a new journal, which needs no search.
+    /// Returns the state of a new journal, without scanning any files.
     pub(crate) fn of_new(path: &Entry, id: u64, first: Sequence) -> Result<Self, Error> {
         let head = *SegmentReader::open(path, id)?.head();
         let segment = Surveyed {
@@ -159,7 +161,7 @@ impl Survey {
         }
     }
 
-    /// Returns itself, or the damage as an error.
+    /// Returns the survey, or an error if it found damage.
     pub(crate) fn whole(self) -> Result<Self, Error> {
         match self.damage {
             Some(damage) => Err(Error::Damaged(damage)),
@@ -217,7 +219,7 @@ fn open(directory: &Directory) -> Result<Opened, Error> {
                 let stand = reader.look(segment::HEAD)?;
                 readers.push((reader, stand));
             }
-            // If the first segment can't be read, nothing can.
+            // If the first segment can't be read, no part of the journal can be read.
             Err(Error::Damaged(damage)) if !readers.is_empty() => return Ok((readers, Some(damage))),
             Err(error) => return Err(error),
         }
@@ -228,7 +230,8 @@ fn open(directory: &Directory) -> Result<Opened, Error> {
     Ok((readers, None))
 }
 
-/// Reads a journal and changes nothing. Returns any damage together with the state before it.
+/// Reads a journal and changes nothing. If there is damage, returns it together with the state of the intact
+/// part.
 ///
 /// # Errors
 /// [`Error`]
@@ -302,7 +305,7 @@ fn skip(
     };
     let newest = (0..readers.len()).rev().find(|place| begins(*place).is_some()).unwrap_or(0);
     let durable = begins(newest).map_or(0, |frame| frame.durable);
-    // An older segment may also be torn, if it wasn't durable at that time.
+    // An older segment may also be torn, if it wasn't durable when the last segment began.
     let is_later = |place: usize| begins(place).is_none_or(|frame| frame.first > durable);
     let last = (0..=newest).rev().find(|place| !is_later(*place)).unwrap_or(0);
     for (place, (reader, stand)) in readers[..newest].iter().enumerate() {

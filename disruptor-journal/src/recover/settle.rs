@@ -27,7 +27,7 @@ impl Settle {
     pub(super) fn settle(self, walk: &mut Walk, readers: &mut [(SegmentReader, Stand)]) -> Result<(), Error> {
         match self {
             Self::Write => {
-                // Nothing was written after the end of a closed journal, so there is nothing to drop.
+                // Nothing was written after the end of a closed journal, so there are no pages to evict.
                 let is_closed = walk.chain.is_closed;
                 for (place, range) in walk.doubtful() {
                     let reader = &readers[place].0;
@@ -39,7 +39,7 @@ impl Settle {
                         drop_from_memory(reader, range.start..reader.head().size);
                     }
                 }
-                // Segments after the chain are written next, or are recycled.
+                // Segments after the chain will be written next, or will be recycled.
                 for (reader, _) in readers[walk.segments.len()..].iter().filter(|_| !is_closed) {
                     drop_from_memory(reader, 0..reader.head().size);
                 }
@@ -60,7 +60,8 @@ impl Settle {
                 let read = walk.follow_again(readers, true);
                 readers.iter_mut().for_each(|(reader, _)| reader.read_again(false));
                 if read.is_ok() && walk.end() < shown {
-                    // The rest stays in the page cache, from where the next writer may still save it.
+                    // The remaining data stays in the page cache, so the next writer may still be able to
+                    // write it to disk.
                     return Ok(());
                 }
                 // Some file systems serve a direct read from the page cache, as btrfs does for compressed

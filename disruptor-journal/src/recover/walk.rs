@@ -15,29 +15,29 @@ use crate::error::Error;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment;
 
-/// A position in the chain, and the chain's state before it.
+/// A position in the chain of frames, and the state of the chain up to that position.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     /// The segment, as an index into the readers.
     segment: usize,
     at: u64,
-    /// The frames before it in the segment.
+    /// The number of frames in the segment before this position.
     frames: u64,
     chain: Chain,
 }
 
-/// How far the chain was followed.
+/// The progress of a scan along the chain of frames.
 #[derive(Debug)]
 pub(super) struct Walk {
-    /// The segments of the chain; the last is where it ends.
+    /// The segments of the chain. The chain ends in the last of them.
     pub(super) segments: Vec<Surveyed>,
     pub(super) chain: Chain,
     /// The offset in the last segment at which the next frame is expected.
     pub(super) at: u64,
     /// Events from this sequence on are ignored, because they may not be on the disk.
     limit: Sequence,
-    /// The positions that may lie after the last durable frame, in order. All data before the first position
-    /// is durable.
+    /// The positions of the frames that may not be durable, in order. All data before the first position is
+    /// durable.
     doubtful: VecDeque<Point>,
 }
 
@@ -152,7 +152,7 @@ impl Walk {
 }
 
 impl Surveyed {
-    /// A segment of which no frame was read yet.
+    /// Returns the initial state for a segment, before any of its frames is read.
     fn begin(reader: &SegmentReader, chain: &Chain) -> Self {
         Self {
             path: reader.path().clone(),

@@ -10,10 +10,11 @@ impl Replay {
     /// Decodes all events straight into the ring's slots and publishes them. Returns their number.
     ///
     /// # Errors
-    /// [`Error::Closed`] if the pipeline has ended; [`Error::Decode`], in which case the event isn't
-    /// published; [`Error::RingInUse`] if the replay comes from [`resume`](crate::Journal::resume) and the
-    /// ring is a shared ring that already had events; otherwise the same as [`next_event`](Self::next_event).
-    /// Earlier events stay published.
+    /// [`Error::Closed`] if the pipeline has ended. [`Error::Decode`] if an event can't be decoded, in which
+    /// case it isn't published. [`Error::RingInUse`] if the replay comes from
+    /// [`resume`](crate::Journal::resume), and the ring is a shared ring that already had events. All errors
+    /// of [`next_event`](Self::next_event) are also possible. Events that were published before the error
+    /// stay published.
     pub fn replay_into<P>(&mut self, producer: &mut P) -> Result<u64, Error>
     where
         P: Publisher<Event: Decode>,

@@ -28,10 +28,10 @@ pub struct Event<'a> {
     pub bytes: &'a [u8],
 }
 
-/// Reads the events from a sequence up to the journal's end at the time of the call, and checks every
-/// checksum again.
+/// Reads the events from a given sequence to where the journal ended when the replay was created. Checks
+/// every checksum again.
 ///
-/// [`next_event`](Self::next_event) lends the events; the [`Iterator`] copies them.
+/// [`next_event`](Self::next_event) returns borrowed events, whereas the [`Iterator`] returns copies.
 #[derive(Debug)]
 pub struct Replay {
     /// The segments that are still to be read, in reverse order.
@@ -110,7 +110,7 @@ impl Replay {
         self.follows.as_ref().expect("it follows")
     }
 
-    /// Continues up to this sequence, below which everything is durable now.
+    /// Extends the replay up to this sequence. All events below it are now durable.
     pub(crate) fn extend_to(&mut self, end: Sequence) -> Result<(), Error> {
         if end <= self.end {
             return Ok(());
@@ -184,7 +184,7 @@ impl Replay {
             self.release_memory();
         }
         if let (Some(at), Some(open)) = (known, &mut self.open) {
-            // A wrong index only costs time.
+            // If the index is wrong, the seek is slower but still correct.
             if let Stand::Frame(frame) = open.reader.look(at)?
                 && frame.first <= from
             {
@@ -296,7 +296,7 @@ impl Open {
         }
     }
 
-    /// The chain ends where it should continue.
+    /// Returns the error for a chain of frames that ends too early.
     #[cold]
     fn is_broken(&self, next: Sequence, stand: &Stand) -> Error {
         if !self.reader.is_same() {

@@ -62,7 +62,8 @@ impl Reader {
         self.survey.chain.next()
     }
 
-    /// Where a crash has torn the journal, or where a live writer is writing.
+    /// The location of the torn tail, if there is one. It comes from a crash, or from a write that a live
+    /// writer hasn't finished.
     #[must_use]
     pub fn torn(&self) -> Option<&Torn> {
         self.survey.torn.as_ref()
@@ -74,7 +75,7 @@ impl Reader {
         self.survey.chain.is_closed
     }
 
-    /// Returns the events from a sequence on.
+    /// Returns the events starting at the given sequence.
     ///
     /// # Errors
     /// [`Error::Gone`] or [`Error::Beyond`] if there are no such events.

@@ -13,9 +13,9 @@ use crate::error::Error;
 /// The progress of a replay into the journal's own pipeline.
 #[derive(Debug)]
 pub(crate) struct Handed {
-    /// The event that belongs at the ring's sequence 0.
+    /// The journal sequence of the event that is replayed as the ring's sequence 0.
     from: Sequence,
-    /// The sequence after the last event that the replay has handed out.
+    /// The sequence after the last event that the replay has returned.
     read: AtomicI64,
     /// The replay itself has decoded every event below this sequence into its slot in the ring.
     placed: AtomicI64,
@@ -46,7 +46,7 @@ impl Handed {
 /// The stored events that the journal's stage expects next.
 #[derive(Debug)]
 pub(crate) struct Resuming {
-    /// Reads the stored events a second time, as far as they have to be compared.
+    /// Reads the stored events a second time, to compare them with the arriving events.
     held: Replay,
     next: Sequence,
     /// `None` if the events come from a shared ring that has outlived the stage's process.

@@ -53,7 +53,8 @@ impl Direct {
         if !is_at_block || self.refused.load(Ordering::Relaxed) { 0 } else { bytes.len() / BLOCK * BLOCK }
     }
 
-    /// Writes as many bytes directly as possible, and the rest through `file`, which is the same file.
+    /// Writes as many bytes directly as possible, and the rest through `file`, which is a buffered handle to
+    /// the same file.
     pub(crate) fn write_all_at(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         let (blocks, rest) = bytes.split_at(self.takes(bytes, offset));
         match self.file.write_all_at(blocks, offset) {

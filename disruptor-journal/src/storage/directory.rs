@@ -66,8 +66,8 @@ impl Directory {
     }
 }
 
-/// A file's name in a [`Directory`]. As a path, it gives the file's location at the time the directory was
-/// opened, for use in messages.
+/// A file's name in a [`Directory`]. It can be converted to a path for use in messages. That path is the
+/// file's location when the directory was opened.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     directory: Directory,

@@ -1,6 +1,6 @@
 //! The functions behind the command `journal`: list, inspect, verify, dump, truncate.
 //!
-//! Only [`Truncation`] changes a journal or needs its lock.
+//! Only [`Truncation`] modifies a journal, so the other tools don't need the journal's lock.
 
 mod dump;
 mod truncate;
@@ -31,7 +31,8 @@ pub struct SegmentInfo {
     pub size: u64,
     /// Bytes up to the end of its last frame.
     pub used: u64,
-    /// The sequence of its first event, or of the next one if it has none.
+    /// The sequence of the segment's first event. For an empty segment, this is the next sequence to be
+    /// written.
     pub first: Sequence,
     /// The sequence after its last event.
     pub end: Sequence,
@@ -48,13 +49,13 @@ pub struct SegmentInfo {
 pub struct Contents {
     /// The segments with events.
     pub segments: Vec<SegmentInfo>,
-    /// The number of segments that were prepared ahead.
+    /// The number of segments that were preallocated.
     pub ahead: usize,
     /// The sequences of the snapshots.
     pub snapshots: Vec<Sequence>,
     /// True if the writer has closed the journal.
     pub closed: bool,
-    /// Where a crash has torn the journal.
+    /// The location of the torn tail that a crash has left, if any.
     pub torn: Option<Torn>,
     /// The first damage.
     pub damage: Option<Damage>,
@@ -112,7 +113,8 @@ pub struct Verified {
     pub events: u64,
     /// Snapshots.
     pub snapshots: u64,
-    /// Where a crash has torn the journal. This is not damage, but the next writer truncates the rest.
+    /// The location of the torn tail that a crash has left, if any. This isn't damage. The next writer
+    /// truncates the tail.
     pub torn: Option<Torn>,
 }
 

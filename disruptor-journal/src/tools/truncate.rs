@@ -93,7 +93,8 @@ impl Truncation {
         self.end
     }
 
-    /// The number of readable events that would be removed. There may be more after damage.
+    /// The number of readable events that would be removed. If the journal is damaged, unreadable events
+    /// after the damage are removed too.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.readable.abs_diff(self.end)
@@ -140,7 +141,7 @@ impl Truncation {
             storage::write_at(&file, &self.path, "truncate", &bytes[..used], self.offset)?;
             storage::sync(&file, &self.path, "truncate")?;
         }
-        // The segment may have an index that names removed frames.
+        // The segment may have an index that refers to removed frames.
         let index = Name::Index(self.id).within(self.path.directory());
         if index.exists() {
             storage::remove(&index, "truncate")?;

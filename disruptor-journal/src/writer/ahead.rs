@@ -1,9 +1,10 @@
 //! Writes a large batch before it ends.
 //!
-//! Each piece consists of whole blocks. A partial block is written with the next piece, so no two pieces
-//! write the same block. Pieces may reach the disk in any order, and the single sync at the end of the batch
-//! makes them durable. Until then, recovery treats them as a torn write, because each frame's `durable` field
-//! holds the start of the batch (`docs/reference/journal-format.md`).
+//! The batch is written in chunks, called pieces, that consist of whole blocks. A partial block is written
+//! with the next piece, so no two pieces write the same block. Pieces may reach the disk in any order, and
+//! the single sync at the end of the batch makes them durable. Until then, recovery treats them as a torn
+//! write, because each frame's `durable` field holds the start of the batch
+//! (`docs/reference/journal-format.md`).
 
 use disruptor_runtime::Sequence;
 
@@ -25,9 +26,9 @@ pub(super) struct Ahead {
     /// The number of entries in the segment's index before the batch began.
     entries: usize,
     /// The segments that the batch has filled, each with the offset of the batch's first frame. The first
-    /// segment is pinned, which keeps retention from removing any of them.
+    /// segment is pinned, so retention can't remove it or any later segment.
     left: Vec<(Segment, u64)>,
-    /// The batch will not end: its written part must be removed.
+    /// True if the batch was discarded. The part that is already written must be removed.
     pub(super) is_discarded: bool,
 }
 
@@ -49,8 +50,8 @@ impl Writer {
     #[inline(never)]
     pub(super) fn write_ahead(&mut self) -> Result<(), Error> {
         self.take_back()?;
-        // Use a small piece to get an idle disk working. Once the disk is busy, large pieces are more
-        // efficient.
+        // Start with a small write, so that an idle disk gets work early. Once the disk is busy, large writes
+        // are more efficient.
         self.batch.piece_from(self.piece / 4);
         if self.batch.fit(u64::MAX).1 < self.piece as u64 && self.early_writer.is_busy()? {
             return Ok(());

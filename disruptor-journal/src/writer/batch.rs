@@ -34,7 +34,7 @@ impl Extent {
     }
 }
 
-/// What a frame's head needs from the writer.
+/// The values that the writer supplies for a frame's head.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seal {
     pub(super) journal: u64,
@@ -46,8 +46,8 @@ pub(super) struct Seal {
 /// Events that are not written yet.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// The buffer has three parts: whole blocks that are already written, the bytes that precede the first
-    /// frame in its block, and the frames.
+    /// The buffer has three parts: first the blocks that are already written, then the existing bytes of the
+    /// first frame's block, and then the frames.
     bytes: Buffer,
     /// The offset of the first frame.
     begin: usize,
@@ -121,7 +121,8 @@ impl Batch {
         self.count = 0;
     }
 
-    /// Appends an event, or changes nothing if it is rejected. Returns true if a piece should be written.
+    /// Appends an event, or changes nothing if it is rejected. Returns true if enough data has accumulated
+    /// for an early write.
     #[inline(always)]
     pub(super) fn push(
         &mut self,
@@ -203,7 +204,7 @@ impl Batch {
         self.bytes.resize(self.begin + end);
     }
 
-    /// Ends the batch, and appends zeroes for a frame's head and a block.
+    /// Ends the batch, and appends enough zeroes to cover a frame head plus one block.
     pub(super) fn end(&mut self) {
         self.end_frame();
         self.bytes.resize(self.bytes.len() + HEAD as usize + BLOCK);
@@ -305,15 +306,15 @@ impl Batch {
         }
     }
 
-    /// Returns the buffer and its range of whole blocks, after all frames were sealed. The last incomplete
-    /// block continues in `other`.
+    /// Returns the buffer and its range of whole blocks, after all frames were sealed. The incomplete last
+    /// block is copied to `other`, where the batch continues.
     pub(super) fn replace(&mut self, mut other: Buffer) -> (Buffer, Range<usize>) {
         let from = self.begin - self.lead;
         self.written(self.frames.len());
         let to = self.begin - self.lead;
         other.clear();
-        // Give the other buffer the same capacity, so that it isn't reallocated as it fills. If it got more,
-        // the two buffers would keep enlarging each other.
+        // Give the other buffer the same capacity, so that it isn't reallocated as it fills. If it got a
+        // larger capacity, the two buffers would keep enlarging each other.
         if other.capacity() < self.bytes.capacity() {
             other = Buffer::with_capacity(self.bytes.capacity());
         }

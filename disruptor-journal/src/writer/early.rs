@@ -1,5 +1,5 @@
-//! Writes the first pieces of a large batch on a separate thread, while the stage encodes the rest, so that
-//! the disk is busy from the first MiB on.
+//! Writes the first pieces of a large batch on a separate thread, while the stage encodes the rest. The disk
+//! can therefore start writing as soon as the first MiB is encoded.
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -28,7 +28,7 @@ type Written = (Buffer, Result<(), Error>);
 /// the thread.
 #[derive(Debug, Default)]
 pub(super) struct EarlyWriter {
-    /// Dropped first, which ends the thread.
+    /// This field is dropped first. Closing the channel makes the thread exit.
     line: Option<(SyncSender<Piece>, Receiver<Written>)>,
     thread: Option<JoinHandle<()>>,
     /// Free buffers.
@@ -51,7 +51,7 @@ impl EarlyWriter {
     /// Returns a free buffer, unless too many pieces are in flight.
     ///
     /// # Errors
-    /// The error of an earlier piece.
+    /// If writing an earlier piece has failed.
     pub(super) fn buffer(&mut self) -> Result<Option<Buffer>, Error> {
         self.take_all()?;
         let buffer = self.free.pop();
@@ -63,7 +63,7 @@ impl EarlyWriter {
     /// True while a piece is in flight.
     ///
     /// # Errors
-    /// The error of an earlier piece.
+    /// If writing an earlier piece has failed.
     pub(super) fn is_busy(&mut self) -> Result<bool, Error> {
         self.take_all()?;
         Ok(self.outstanding > 0)
@@ -90,7 +90,7 @@ impl EarlyWriter {
             self.line = Some((to, written));
         }
         let (line, _) = self.line.as_ref().ok_or_else(gone)?;
-        // There is room: at most `MAX_PIECES_IN_FLIGHT` are in flight.
+        // This doesn't block, because at most `MAX_PIECES_IN_FLIGHT` pieces are in flight.
         line.send(piece).map_err(|_| gone())?;
         self.outstanding += 1;
         Ok(())
@@ -99,8 +99,8 @@ impl EarlyWriter {
     /// Waits until all pieces are written.
     ///
     /// # Errors
-    /// The error of a piece. In that case the other buffers aren't returned: the journal has failed, and
-    /// nothing more is written.
+    /// If writing a piece has failed. In that case the other buffers aren't returned: the journal has failed,
+    /// and nothing more is written.
     pub(super) fn finish(&mut self) -> Result<(), Error> {
         while self.outstanding > 0 {
             let written = self.line.as_ref().and_then(|(_, written)| written.recv().ok()).ok_or_else(gone)?;

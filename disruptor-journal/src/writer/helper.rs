@@ -1,5 +1,5 @@
-//! The journal's background thread. It creates segments in advance, syncs what the stage does not sync, and
-//! applies retention.
+//! The journal's background thread. It creates segments in advance, performs the syncs that the stage doesn't
+//! perform itself, and applies retention.
 
 use std::fs::File;
 use std::path::Path;
@@ -31,9 +31,9 @@ const STACK_BYTES: usize = 512 << 10;
 enum Task {
     /// Create the next segment immediately, with at least this many bytes.
     Make(u64, SyncSender<Result<Segment, Error>>),
-    /// Fill the current segment at least up to this offset, and reply with how far it is filled.
+    /// Zero the current segment at least up to this offset, and reply with the offset that was reached.
     Fill(u64, SyncSender<Result<u64, Error>>),
-    /// A segment is sealed with `used` bytes, and `current` is written from now on.
+    /// A segment was sealed with `used` bytes, and the writer has rolled to `current`.
     Full { full: SealedSegment, used: u64, index: Index, current: Segment },
     /// Sync everything that is written, and reply.
     Sync(SyncSender<Result<(), Error>>),
@@ -133,7 +133,7 @@ impl Helper {
         }
     }
 
-    /// Fills the current segment at least up to this offset. Returns how far it is filled.
+    /// Zeroes the current segment at least up to this offset. Returns the offset that was reached.
     pub(crate) fn fill(&self, to: u64) -> Result<u64, Error> {
         self.ask(|answer| Task::Fill(to, answer))
     }
@@ -158,7 +158,7 @@ impl Helper {
         answered.recv().map_err(|_| gone())?
     }
 
-    /// Tells the helper that a segment is full and `current` is written from now on.
+    /// Tells the helper that a segment is full and that the writer has rolled to `current`.
     pub(crate) fn full(
         &self,
         full: SealedSegment,
@@ -249,7 +249,7 @@ impl Work {
             Task::Full { full, used, index, current } => {
                 self.supply.advance(&current, (used < full.size).then_some(used));
                 let before = std::mem::replace(&mut self.current, current);
-                // An index that cannot be written only makes replays slower.
+                // Ignore errors, because a missing index only makes replays slower.
                 let _ = index_file::write(
                     &self.supply.factory.directory,
                     self.supply.factory.journal,
@@ -294,8 +294,8 @@ impl Work {
         }
     }
 
-    /// Syncs everything that is written so far. Earlier tasks are handled first, because they may name full
-    /// segments that are not synced yet.
+    /// Syncs everything that is written so far. Earlier tasks are handled first, because they may refer to
+    /// full segments that are not synced yet.
     fn sync_and_tell(&mut self, tasks: &Receiver<Task>) {
         let written = self.shared.written();
         while let Ok(task) = tasks.try_recv() {
@@ -320,8 +320,8 @@ impl Work {
         }
     }
 
-    /// Removes the segments and snapshots that are not retained. A failed removal is retried after the next
-    /// segment: it wastes space, but loses no event.
+    /// Removes the segments and snapshots that are not retained. A failed removal only wastes space, and is
+    /// retried when the next segment is sealed.
     fn retain(&mut self, begun: Option<u64>) {
         let Ok(listing) = Listing::of(&self.supply.factory.directory) else { return };
         let kept = listing.snapshots.len().saturating_sub(self.options.snapshots_kept);

@@ -134,7 +134,7 @@ impl Writer {
         self.batch.is_empty()
     }
 
-    /// True if no event waits for the end of its batch.
+    /// True if no batch is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         self.batch.is_empty() && self.ahead.as_ref().is_none_or(|ahead| ahead.is_discarded)
     }
@@ -244,7 +244,7 @@ impl Writer {
             let room = self.segment.size - self.at;
             let (count, _) = self.batch.fit(room);
             let left = self.batch.frames().len() - count;
-            // Early writes may have left a part of a block.
+            // Early writes may have left a partial block unwritten.
             if count > 0 || self.ahead.is_some() {
                 self.write_frames(kind, count, room)?;
             }
@@ -255,13 +255,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes frames that fit into the segment, with the bytes before them in their block.
+    /// Writes frames that fit into the segment. Also rewrites the bytes that precede them in their first
+    /// block.
     fn write_frames(&mut self, kind: Kind, count: usize, room: u64) -> Result<(), Error> {
         self.batch.seal(count, kind, self.seal());
         let lead = self.at % BLOCK as u64;
         let from = self.at - lead;
         self.batch.write_blocks(count, |bytes| {
-            // The padding may exceed the segment.
+            // The padding may extend past the end of the segment.
             let bytes = &bytes[..bytes.len().min((lead + room) as usize)];
             let end = from + bytes.len() as u64;
             if end > self.segment.filled {
@@ -291,7 +292,7 @@ impl Writer {
         }
     }
 
-    /// Changes to the next segment, which has at least `room` bytes for frames.
+    /// Rolls to the next segment, which has at least `room` bytes for frames.
     fn change(&mut self, room: u64) -> Result<(), Error> {
         if self.ahead.is_some() {
             // The next segment's frames don't claim that the current segment is durable. Both segments are
@@ -305,7 +306,8 @@ impl Writer {
         self.enter(next, SystemTime::now(), self.segment.size)
     }
 
-    /// Seals the segment and continues in `next`. Its `used` bytes determine the size of later segments.
+    /// Seals the segment and continues in `next`. The number of bytes `used` in the sealed segment determines
+    /// the size of later segments.
     fn enter(&mut self, next: Segment, ended: SystemTime, used: u64) -> Result<(), Error> {
         storage::changed(&next.path)?;
         let full = SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended };

@@ -20,12 +20,12 @@ use crate::storage::{self, BLOCK, Direct, Directory, Entry};
 pub(crate) struct Segment {
     pub(crate) id: u64,
     pub(crate) file: Arc<File>,
-    /// The same file for direct writes, where the file system has them.
+    /// A second handle to the file for direct writes, if the file system supports them.
     pub(super) direct: Option<Arc<Direct>>,
     pub(crate) path: Entry,
     pub(crate) size: u64,
-    /// Frames are written only before this block-aligned offset. To go further, the helper must first fill
-    /// more of the file.
+    /// Frames are written only before this block-aligned offset. Before frames can go beyond it, the helper
+    /// thread must zero more of the file.
     pub(crate) filled: u64,
 }
 
@@ -58,7 +58,7 @@ impl Segment {
         Ok(Self { filled: head.size, ..opened })
     }
 
-    /// A segment with this open file, of which nothing is filled.
+    /// Creates a segment from this open file, with no part zeroed yet.
     fn of(id: u64, file: File, path: &Entry, size: u64, directly: bool) -> Self {
         let direct = if directly { Direct::open(path).map(Arc::new) } else { None };
         Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0 }
@@ -88,7 +88,7 @@ impl Segment {
         Ok(Self { file: storage::open(&self.path)?.into(), ..self.clone() })
     }
 
-    /// Fills the next piece, which has no frame yet.
+    /// Zeroes the next piece of the file, which contains no frames yet.
     pub(super) fn fill_piece(&mut self) -> Result<(), Error> {
         let to = (self.filled + PIECE).min(self.size);
         zeroes::fill(self, self.filled..to)?;
@@ -101,7 +101,7 @@ impl Segment {
         storage::write_to(&self.file, self.direct.as_deref(), &self.path, what, bytes, at)
     }
 
-    /// Reads the bytes of a block before this offset.
+    /// Reads the bytes from the start of the block up to this offset.
     pub(super) fn lead(&self, at: u64) -> Result<Vec<u8>, Error> {
         let mut lead = vec![0; at as usize % BLOCK];
         let from = at - lead.len() as u64;
@@ -184,7 +184,7 @@ impl SegmentFactory {
                 let segment = Segment::of(id, file, &path, length, self.direct);
                 return Ok(Draft { segment: Segment { filled: length, ..segment }, recycled: true });
             }
-            // The segment size has changed since, so this file can't be reused.
+            // The segment size has changed since this file was created, so this file can't be reused.
             let _ = storage::remove(&path, "surplus");
         }
         self.create(id, size)
@@ -215,7 +215,8 @@ impl Draft {
         self.segment.filled == self.segment.size
     }
 
-    /// Fills the next piece, unless the file is full. The last piece is synced with the head.
+    /// Zeroes the next piece, unless the whole file is already zeroed. The last piece is synced together with
+    /// the head.
     pub(super) fn fill_piece(&mut self) -> Result<(), Error> {
         let Segment { filled, size, .. } = self.segment;
         if size - filled > PIECE {
@@ -226,7 +227,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Writes the head and gives the file its name. All of it is on the disk afterwards.
+    /// Writes the head and gives the file its final name. When this returns, both are durable.
     pub(super) fn finish(self, factory: &SegmentFactory) -> Result<Segment, Error> {
         let Segment { id, size, path, .. } = &self.segment;
         let what = if self.recycled { "recycle" } else { "segment" };

@@ -42,9 +42,9 @@ enum Next {
 #[derive(Debug)]
 pub(super) struct Supply {
     pub(super) factory: SegmentFactory,
-    /// The current segment, while it isn't filled to its end.
+    /// The current segment, until it is completely zeroed.
     filling: Option<Segment>,
-    /// Filling ahead has failed. It is retried when the writer asks.
+    /// True if zeroing in advance has failed. It is retried when the writer needs the space.
     is_stuck: bool,
     next: Next,
     /// The number of the next segment, and its size.
@@ -94,7 +94,7 @@ impl Supply {
         }
     }
 
-    /// Fills the current segment at least up to this offset. Returns how far it is filled.
+    /// Zeroes the current segment at least up to this offset. Returns the offset that was reached.
     pub(super) fn fill(&mut self, to: u64) -> Result<u64, Error> {
         let Some(segment) = &mut self.filling else { return Ok(u64::MAX) };
         while segment.filled < to {
@@ -137,7 +137,7 @@ impl Supply {
         Ok(None)
     }
 
-    /// Begins or continues the next segment, and fills at least one piece of it.
+    /// Creates the next segment or continues preparing it, and zeroes at least one piece of it.
     fn make(&mut self) -> Result<Draft, Error> {
         let mut draft = match std::mem::replace(&mut self.next, Next::Done) {
             Next::Begun(draft) => draft,

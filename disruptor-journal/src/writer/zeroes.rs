@@ -19,7 +19,7 @@ pub(crate) const PIECE: u64 = 4 << 20;
 /// commits take four times as long while a segment is being zeroed, and zeroing is barely faster.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Writes zeroes. They are on the disk when it returns.
+/// Writes zeroes and syncs them.
 pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     let written =
         write(segment, range.clone()).and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"));
@@ -31,7 +31,7 @@ pub(super) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     written
 }
 
-/// Writes zeroes that the caller syncs.
+/// Writes zeroes without syncing them. The caller must sync.
 pub(super) fn write(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
     let zeroes = Buffer::zeroes(WRITE_BYTES);
     range.clone().step_by(WRITE_BYTES).try_for_each(|at| {
@@ -43,6 +43,6 @@ pub(super) fn write(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
 /// True if parts of the file have no blocks allocated, because they were never written.
 pub(super) fn has_holes(file: &File, path: &Path, size: u64) -> Result<bool, Error> {
     let metadata = file.metadata().map_err(Error::io("look at", path))?;
-    // Always in units of 512 bytes.
+    // The block count is always in units of 512 bytes.
     Ok(metadata.blocks() * 512 < size)
 }

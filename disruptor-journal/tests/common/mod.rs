@@ -11,7 +11,7 @@ use disruptor_pipeline::{Handler, HandlerResult};
 /// The smallest segment size, so that a test uses many segments.
 pub(crate) const SMALL: u64 = Options::SMALLEST_SEGMENT;
 
-/// A handler after the journal that fails once at this sequence.
+/// A handler that runs after the journal, and fails once at this sequence.
 pub(crate) struct FailsOnce(pub(crate) Option<Sequence>);
 
 impl Handler<u64> for FailsOnce {
@@ -90,7 +90,8 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Makes a directory for one test, in memory if possible, because these tests simulate no power failure.
+/// Creates a directory for one test. It is in memory if possible, because these tests don't simulate power
+/// failures.
 pub(crate) fn scratch() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory")
 }

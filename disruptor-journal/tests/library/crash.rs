@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::common::{self, SMALL, append, copy, events, read, restore, segments, small};
 use disruptor_journal::{Check, Error, Reader, Sequence, tools};
 
-/// Makes a journal without its closing mark, as after a crash. Returns its segment and the offsets of its
+/// Creates a journal without its closing mark, as after a crash. Returns its segment and the offsets of its
 /// frames.
 fn write_and_crash(directory: &Path, batches: &[Sequence]) -> (Vec<u8>, Vec<u64>) {
     let mut journal = small().open(directory).expect("opened");

@@ -80,7 +80,7 @@ fn a_new_event_before_the_replay_is_still_noticed() {
     let mut journal = of_first_build(scratch.path());
     let mut replay = journal.resume(0).expect("there");
     let (go, waits) = std::sync::mpsc::channel::<()>();
-    // Holds the journal back until the replay is over.
+    // Blocks the journal's stage until the replay has finished.
     let gate = move |_: &Deposit, _: i64, _: bool| waits.recv().unwrap_or_default();
     let (mut producer, running) =
         disruptor! { event: Deposit; < gate -> journal > }.spawn().expect("started");

@@ -1,4 +1,4 @@
-//! Retention by age while no segment fills up.
+//! Tests retention by age when no segment ever fills up.
 
 use std::time::Duration;
 

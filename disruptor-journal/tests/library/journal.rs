@@ -41,7 +41,7 @@ fn a_batch_is_durable_after_its_last_event() {
     assert_eq!((journal.durable(), journal.next_sequence()), (0, 1));
     journal.append(b"second", true).expect("appended");
     assert_eq!(journal.durable(), 2);
-    // A batch without its end isn't stored.
+    // An unfinished batch isn't stored.
     journal.append(b"third", false).expect("appended");
     drop(journal);
     assert_eq!(read(scratch.path()).expect("readable"), [&b"first"[..], b"second"]);
@@ -98,7 +98,7 @@ fn events_can_have_any_size_up_to_a_segment() {
     assert_eq!(read(scratch.path()).expect("readable"), expected);
 }
 
-/// The segment sizes with which every journal begins, up to 2 MiB.
+/// The sizes of a journal's first segments, which grow up to 2 MiB.
 const GROWING: [u64; 4] = [256 << 10, 512 << 10, 1 << 20, 2 << 20];
 
 fn lengths(directory: &Path) -> Vec<u64> {

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 enum Step {
     /// Appends this many events as a batch.
     Batch(u8),
-    /// Appends this many events of a batch that doesn't end.
+    /// Appends this many events without ending the batch.
     Open(u8),
     Close,
     /// Ends the process without closing the journal.

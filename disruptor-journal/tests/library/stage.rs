@@ -1,4 +1,4 @@
-//! The journal as a stage: downstream stages see only durable events, whatever fails.
+//! Tests the journal as a stage. Downstream stages must see only durable events, regardless of what fails.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ fn read(directory: &std::path::Path) -> Vec<Vec<u8>> {
     reader.replay(0).expect("there").map(|event| event.expect("whole").1).collect()
 }
 
-/// Stores how far the journal is durable at the end of each batch.
+/// Records the journal's durable position at the end of each batch.
 struct WatchedJournal<J> {
     journal: J,
     durable: Arc<AtomicI64>,

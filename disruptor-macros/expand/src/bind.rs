@@ -65,7 +65,7 @@ pub(super) fn ring(planned: &PlannedStage) -> TokenStream {
 }
 
 /// Returns true if the frontend has reported an error that makes it impossible to bind the handler. Such
-/// errors are: an invalid clause, closure parameters with the wrong count or mutability, invalid field types,
+/// errors are an invalid clause, closure parameters with the wrong count or mutability, invalid field types,
 /// and a field that is listed twice.
 pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
     let without_type = |args: &Vec<Arg>| {

@@ -7,8 +7,8 @@
 //!
 //! - The clauses are in source order. The structs, the errors and the value follow them.
 //! - Every entry of a list begins with the same tokens, including an empty entry at the end of the list.
-//! - An unrecognized word generates as many tokens as a recognized word. `#[cfg(any())]` hides the former,
-//!   and `#[cfg(all())]` shows the latter.
+//! - An unrecognized word generates as many tokens as a recognized word. `#[cfg(any())]` hides an
+//!   unrecognized word, and `#[cfg(all())]` shows a recognized word.
 
 mod code;
 mod stage;

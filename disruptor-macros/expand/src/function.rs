@@ -1,5 +1,5 @@
-//! Handlers that a named pipeline gets as fields, for stages with an argument list: functions, or
-//! `Elsewhere`.
+//! The handler fields of a named pipeline, for stages that have an argument list. Such a field holds either a
+//! function or `Elsewhere`.
 //!
 //! Each of these stages gets a trait that can bind both kinds of handler. `Orders { risk: Elsewhere, … }`
 //! therefore needs no function, and the program gets back the value that it passed in.

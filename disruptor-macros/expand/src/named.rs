@@ -57,7 +57,8 @@ pub(super) struct Field<'a> {
     pub(super) clause: &'a StageClause,
 }
 
-/// Generates the types of a named pipeline. Everything else is in a `const _: () = { … };` beside them.
+/// Generates the types of a named pipeline. Everything else is in a `const _: () = { … };` block next to the
+/// types.
 #[must_use]
 pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
@@ -115,7 +116,7 @@ pub(super) fn for_editor(
 ) -> TokenStream {
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
-    // These bounds avoid items that exist only in the expansion for rustc.
+    // These bounds don't refer to any item that is missing from the editor's expansion.
     let bounds = |field: &Field<'_>| plain_bounds(body, plan, field);
     let implementation = implementation(named, body, plan, &fields, &TokenStream::new(), (&value, &bounds));
     quote!(#words #implementation)
@@ -305,7 +306,7 @@ fn implementation(
     }
 }
 
-/// Generates the types for what the pollers see, and returns the type of the pollers.
+/// Generates the pollers' view types, and returns the type of the pollers.
 fn poller_types(body: &Body, plan: &ExpansionPlan, memory: &TokenStream) -> (Vec<TokenStream>, TokenStream) {
     let (clauses, mut views, mut kinds) = (clauses(body), vec![], vec![]);
     for stage in plan.stages.iter().filter(|stage| stage.polled.is_some()) {

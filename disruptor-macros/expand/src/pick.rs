@@ -13,7 +13,7 @@ use super::{hygienic, local_at};
 
 /// The generated code for one argument.
 pub(super) struct Part {
-    /// The parameter's type in the bound of the handler.
+    /// The parameter's type in the handler's trait bound.
     pub(super) kind: TokenStream,
     /// The type as written in the list, for comparison with the field's type.
     pub(super) listed_type: TokenStream,
@@ -39,7 +39,7 @@ pub(super) struct Field {
     pub(super) bounded: TokenStream,
     /// The field in the pattern.
     pub(super) pattern: TokenStream,
-    /// If the list contains the type: that type and the position of the argument.
+    /// The type and the position of the argument, if the argument list specifies the type.
     pub(super) written: Option<(TokenStream, usize)>,
 }
 
@@ -54,7 +54,7 @@ pub(super) fn projection(body: &Body, picked: &[Picked]) -> TokenStream {
         return quote_mixed!(|__event| (#(#picks,)*));
     }
     let path = pattern_path(body);
-    // When rustc mentions this closure, it shows the list.
+    // With this span, errors about the closure point at the argument list.
     let first = picked.first().map_or_else(Span::mixed_site, |picked| picked.name.span());
     let head = quote_spanned!(first=> |__event|);
     // SAFETY of what is emitted: the runtime calls the closure with a pointer to a valid event and only while

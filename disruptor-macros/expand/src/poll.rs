@@ -108,7 +108,7 @@ fn view_kind<'a>(body: &Body, clause: &'a StageClause) -> Option<&'a TokenStream
     field(body, clause).and_then(|(arg, _)| written(arg))
 }
 
-/// Returns the type for what a poller sees, in a named pipeline.
+/// Returns a poller's view type in a named pipeline.
 pub(super) fn view(body: &Body, clause: &StageClause, planned: &PlannedStage) -> TokenStream {
     match view_kind(body, clause) {
         Some(_) => {

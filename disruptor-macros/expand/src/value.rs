@@ -379,7 +379,7 @@ fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
     Some(quote!({ #[allow(unused_imports)] #import #value }))
 }
 
-/// Returns the type of a wait strategy if the expression shows it.
+/// Returns the type of a wait strategy if it is evident from the expression.
 pub(super) fn wait_kind(expr: &Expr) -> Option<TokenStream> {
     Some(qualified(expr.kind()?, WAITS))
 }

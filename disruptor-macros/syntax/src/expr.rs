@@ -116,7 +116,8 @@ impl Expr {
         Some(Closure { parameters, body: tokens[close + 1..].to_vec() })
     }
 
-    /// Returns the type of the value if the expression shows it: `Type`, `Type::new(…)` or `Type = value`.
+    /// Returns the type of the value if it is evident from the expression: `Type`, `Type::new(…)` or `Type =
+    /// value`.
     pub fn kind(&self) -> Option<TokenStream> {
         let mut tokens = self.list();
         if let Some(at) = self.equals() {

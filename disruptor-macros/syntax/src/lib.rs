@@ -1,8 +1,8 @@
 //! The tree of a `disruptor!` declaration, the plan for its expansion, and helpers for tokens.
 //!
 //! `disruptor-frontend` parses and checks declarations, and `disruptor-expand` generates code from them. Both
-//! depend on this crate but not on each other, so cargo builds them in parallel. This crate delays both
-//! builds, so it contains only the code that they share.
+//! depend on this crate but not on each other, so cargo builds them in parallel. Both builds have to wait for
+//! this crate, so it contains only the code that they share.
 //!
 //! | module | contents |
 //! |---|---|

@@ -11,7 +11,7 @@ use crate::sync::Ordering;
 
 /// Waits for a poller, and once that is released, for its `upstreams`.
 ///
-/// Downstream stages receive the events that the poller hadn't handled, as soon as the upstreams release
+/// Downstream stages receive the events that the poller hadn't handled, as soon as the upstreams have handled
 /// them. The upstreams have always handled at least as much as the poller.
 #[derive(Clone, Debug, Default)]
 pub struct AfterPoller<const STAGE: usize, U> {
@@ -22,9 +22,9 @@ pub struct AfterPoller<const STAGE: usize, U> {
 }
 
 impl<M: Memory, const STAGE: usize, U: Barrier<M>> Barrier<M> for AfterPoller<STAGE, U> {
-    /// If only producers are left upstream, this stage is the first to see holes. The stage checks for holes
-    /// even before the release, because the poller's word reports holes in the same way as a first stage's
-    /// word.
+    /// If the poller waits directly for the producers, this stage is the first to see holes. The stage checks
+    /// for holes even before the release, because the poller's word reports holes in the same way as a first
+    /// stage's word.
     const FIRST: bool = U::FIRST;
 
     #[inline(always)]

@@ -27,7 +27,8 @@ pub(crate) struct Progress {
     pub(crate) dropping: usize,
     /// The slots whose events were dropped, one bit each; empty if there are none.
     pub(crate) emptied: Vec<u64>,
-    /// Claims that producers abandoned because no slots became free. The producers never touch those slots.
+    /// Claims that producers abandoned while waiting for free slots. The producers never write to the slots
+    /// of these claims.
     pub(crate) given_up: Vec<Range<Sequence>>,
 }
 

@@ -249,8 +249,8 @@ impl Control {
     /// Records that a stage's thread has finished. Only [`stage_ended`](crate::memory::end::stage_ended)
     /// calls this.
     pub(crate) fn ended(&self, word: usize) {
-        // Relaxed: this only finds the last stage, and orders no data. A pipeline that never started doesn't
-        // end.
+        // Relaxed: this counter only identifies the last stage to end, and orders no data. A pipeline that
+        // never started doesn't report an end.
         if self.alive.fetch_sub(1, Ordering::Relaxed) == 1 && !self.plan().threads.is_empty() {
             self.reports.send(Report::Ended);
         }
@@ -263,14 +263,15 @@ impl Control {
     pub(crate) fn wait_for_end(&self, limit: Option<Duration>) -> Vec<&'static str> {
         let running = self.wait_while(limit, |running| running.on.iter().any(|start| *start != 0));
         let words: Vec<_> = (0..running.on.len()).filter(|word| running.on[*word] != 0).collect();
-        // The stage list has a lock of its own.
+        // Release this lock before the stage list takes its own lock.
         drop(running);
         let mut stages: Vec<_> = words.into_iter().map(|word| self.stage_list.name_of(word)).collect();
         stages.dedup();
         stages
     }
 
-    /// Returns the launches that run on these words, for [`wait_for`](Self::wait_for).
+    /// Returns the launches that currently use these progress words. Pass the result to
+    /// [`wait_for`](Self::wait_for).
     pub(crate) fn starts(&self, words: &[usize]) -> Vec<(usize, u64)> {
         let running = lock(&self.running);
         words.iter().map(|word| (*word, running.on[*word])).filter(|(_, start)| *start != 0).collect()

@@ -9,7 +9,7 @@ use crate::progress::{self, END, HOLES};
 use crate::publication::Publication;
 use crate::sync::{Ordering, lock};
 
-/// What the stage with the word `own` waits for.
+/// The barrier of the stage whose progress word is `own`.
 #[derive(Clone, Debug)]
 pub struct Upstreams {
     own: usize,

@@ -155,7 +155,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
     }
 
     /// Makes the pipeline send wake-ups even if none of its initial stages has a blocking wait strategy. Call
-    /// this if you will add stages with a blocking wait strategy later. Without wake-ups, such a stage sleeps
+    /// this if you will add stages with a blocking wait strategy later. Without wake-ups, those stages sleep
     /// for 50 µs at a time instead of parking.
     pub fn wake_ups(&mut self) -> &mut Self {
         self.wakes = true;
@@ -184,8 +184,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
     /// Adds stages in the order that a string describes, for example from a config file: `< a -> (b, c) ->
     /// d > < b -> e >`. The syntax is the same as in `disruptor!`.
     ///
-    /// Write a pool as `[work; 4]`. In a pipeline built at run time, each stage has its own thread, so `a +
-    /// b` means `a -> b`. [`build`](Self::build) reports errors in the string.
+    /// Write a pool as `[work; 4]`. In a pipeline that is built at run time, each stage has its own thread,
+    /// so `a + b` means `a -> b`. [`build`](Self::build) reports errors in the string.
     pub fn chains(&mut self, chains: &str, stages: impl IntoIterator<Item = Stage<E>>) -> &mut Self {
         let given: Vec<_> = stages.into_iter().collect();
         let workers = |name: &str| given.iter().find(|stage| stage.name == name).map(Stage::workers);

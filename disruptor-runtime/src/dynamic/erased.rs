@@ -80,7 +80,7 @@ where
     }
 }
 
-/// A boxed handler. It accesses the same parts of the events as the handler inside.
+/// A boxed handler. It accesses the same parts of the events as the wrapped handler.
 pub(super) struct Boxed<E>(BoxedSlot<E>);
 
 /// The slot of a boxed handler.
@@ -137,7 +137,7 @@ impl<E> Bound for Boxed<E> {
     }
 }
 
-// SAFETY: this forwards to the handler inside, which accesses only what it declares.
+// SAFETY: this forwards to the wrapped handler, which accesses only what it declares.
 unsafe impl<E> Apply<E> for Boxed<E> {
     const ATOMIC_BATCHES: bool = true;
 
@@ -228,7 +228,7 @@ impl AnyWait {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// True if the inner wait may park.
+    /// True if the inner wait strategy may park.
     pub(super) fn blocks(&self) -> bool {
         self.blocks
     }
@@ -275,7 +275,7 @@ impl Wait for AnyWait {
     }
 }
 
-/// The wait of a producer in a pipeline that sends wake-ups.
+/// The wait strategy of a producer in a pipeline that sends wake-ups.
 #[derive(Clone)]
 pub struct WakingWait(AnyWait);
 

@@ -1,8 +1,8 @@
 //! The gates of a pipeline that is built at run time: the progress words that hold back its producers. The
 //! list changes while the pipeline runs.
 //!
-//! Producers read the list under a lock. They read it only when they have used up their known free slots, or
-//! have completed a lap of the ring. Changing the list is safe for these reasons:
+//! Producers read the list under a lock. They read it only when they have filled all the slots that they know
+//! to be free, or have completed a lap of the ring. Changing the list is safe for these reasons:
 //!
 //! - A producer's limit is at most the lowest gate plus the size of the ring, and is computed while the list
 //!   is locked. No gate is ahead of the contiguously published events.
@@ -26,8 +26,8 @@ use crate::sync::{Ordering, lock};
 #[derive(Debug, Default)]
 pub(super) struct GateList {
     gates: Vec<Gate>,
-    /// Used while there is no gate. Every event below this sequence is published, and may be overwritten in
-    /// the next lap.
+    /// Limits the producers while the list has no gates. Every event below this sequence is published, and
+    /// may be overwritten in the next lap.
     floor: Sequence,
 }
 
@@ -66,7 +66,7 @@ impl GateList {
         let words = self.gates.iter().zip(seen).map(|(gate, seen)| {
             if !progress::plainly_beyond(*seen, next) {
                 // Acquire: pairs with the Release of the stage's loop: the stage no longer touches the slots
-                // below.
+                // below this sequence.
                 *seen = memory.stage(gate.word).word.load(Ordering::Acquire);
             }
             *seen & gate.mask()

@@ -26,8 +26,8 @@ impl<'a, E: Send + Sync, P: Publication> Joining<'a, E, P> {
 impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
     fn drop(&mut self) {
         let Self { memory, joined } = *self;
-        // Joins the threads first, because a thread's last action is to report the end of the stage, which it
-        // identifies by its word. The stage's start was cancelled.
+        // The stage's start was cancelled. Join its threads before freeing its words, because each thread
+        // uses its word to report that the stage has ended.
         memory.cold().control.threads_of(joined.id).into_iter().for_each(|thread| drop(thread.join()));
         let mut registry = memory.registry();
         // The stage has handled no events, and no stage waits for it. The words of its upstream stages become

@@ -56,13 +56,13 @@ pub(super) struct Forward {
     pub(super) words: Vec<usize>,
 }
 
-// SAFETY: threads access the events only through `slot`. The progress words ensure that threads either access
-// an event one at a time, or only read it, and `E` is `Send` and `Sync`. The other fields are atomics, locks,
-// and handlers that are `Send` and protected by a lock.
+// SAFETY: threads access the events only through `slot`. The progress words ensure that an event is either
+// accessed by one thread at a time, or only read. `E` is `Send` and `Sync`. The other fields are atomics,
+// locks, and handlers that are `Send` and protected by a lock.
 unsafe impl<E: Send + Sync, P: Sync> Sync for Dynamic<E, P> {}
 
 // SAFETY: the memory owns the slices, and they never change. The number of slots is a power of two, and all
-// are filled before anybody else has the memory.
+// are filled before the memory is shared.
 unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
     type Event = E;
     type Head = P;
@@ -107,7 +107,7 @@ unsafe impl<E: Send + Sync, P: Publication> Memory for Dynamic<E, P> {
     }
 
     fn left(&self, word: usize) {
-        // The word belongs to the stage until its thread has ended.
+        // The progress word remains assigned to the stage until its thread has ended.
         let id = self.registry().id_of(word);
         if let Some(id) = id {
             self.detach(id, word);
@@ -138,8 +138,8 @@ impl<E, P> Drop for Dynamic<E, P> {
         let events = std::ptr::slice_from_raw_parts_mut(slots.as_mut_ptr(), slots.len());
         // SAFETY: 0 is a valid length. The vector now drops no slot itself.
         unsafe { slots.set_len(0) };
-        // SAFETY: these are the memory's slots. They are still allocated, and nobody else has the memory any
-        // more.
+        // SAFETY: these are the memory's slots. They are still allocated, and no other reference to the
+        // memory is left.
         unsafe { drop_rest(events, &self.cold.control.end) };
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn intern(name: &str) -> &'static str {
 }
 
 /// Returns the interned topology for which `is_this` is true, or interns the one that `make` creates. A
-/// topology is stored only on request, and only once.
+/// topology is interned only when a caller asks for it, and is never stored twice.
 pub(super) fn intern_topology(
     is_this: impl Fn(&Topology) -> bool,
     make: impl FnOnce() -> Topology,

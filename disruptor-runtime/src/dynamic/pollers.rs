@@ -44,7 +44,8 @@ pub type Take<'a, E, P = One> = crate::Take<'a, Dynamic<E, P>, Upstreams, AnyWai
 pub type Polling<'p, E, R, F, P = One> =
     crate::Polling<'p, Dynamic<E, P>, Upstreams, AnyWait, WholeEvent, R, F>;
 
-/// Creates the poller of a new stage. It receives every event, starting at the sequence in its word.
+/// Creates the poller of a new stage. The poller receives every event, starting at the sequence stored in its
+/// progress word.
 ///
 /// # Safety
 /// No other stage uses the word, and `joined` contains the words that the stage waits for.

@@ -53,7 +53,7 @@ impl<E> Bound for Worker<E> {
     }
 
     fn into_handler_slot(self) -> Self::HandlerSlot {
-        // The last worker drops the user's key function.
+        // The last worker to end drops the user's key function.
         drop_quietly(self.share);
         self.apply.into_handler_slot()
     }

@@ -60,7 +60,7 @@ pub(super) fn of_stage(new: &NewStage) -> Option<Problem> {
     None
 }
 
-/// A stage refers to a name that no stage has.
+/// The error for a stage that refers to an unknown stage name.
 pub(super) fn unknown(stage: &str, name: &str, known: &[String]) -> Problem {
     let known: Vec<_> =
         known.iter().filter(|known| *known != stage).map(|known| format!("`{known}`")).collect();
@@ -73,7 +73,7 @@ pub(super) fn unknown(stage: &str, name: &str, known: &[String]) -> Problem {
     Problem { code: "unknown-stage", text, help }
 }
 
-/// A poller is added by a call that doesn't return it.
+/// The error for a poller that is added through a method that can't return pollers.
 pub(super) fn poller_as_stage(name: &str) -> Problem {
     let text = format!("`{name}` is a poller, which this call cannot return");
     let help = "add it with `stages.poller(…)` or `stages.poller_after(…)`".to_owned();
@@ -106,7 +106,7 @@ pub(super) fn memory(slots: usize, bytes: usize) -> Problem {
 /// flag bits of a progress word.
 pub(super) const MAX_SLOTS: usize = 1 << 40;
 
-/// Converts a finding of the topology's checks. Replaces help texts that mention the macro's syntax.
+/// Converts a topology finding into a `Problem`. Replaces help texts that mention the macro's syntax.
 pub(super) fn of_finding(finding: &Finding, graph: &Graph) -> Problem {
     let help = match finding.code {
         Code::Conflict => conflict(finding, graph),
@@ -138,7 +138,7 @@ fn conflict(finding: &Finding, graph: &Graph) -> Option<String> {
     ))
 }
 
-/// Converts a finding in a string of chains, and adds its position.
+/// Converts a syntax finding into a `Problem` that includes its position in the chains string.
 pub(super) fn in_text(finding: &Finding, chains: &str) -> Problem {
     let place = finding.concerns.iter().find_map(|concern| match concern {
         Concern::Text(range) => chains.get(range.clone()).map(|text| (range.start, text)),
@@ -152,14 +152,14 @@ pub(super) fn in_text(finding: &Finding, chains: &str) -> Problem {
     }
 }
 
-/// The chains name a stage that wasn't given.
+/// The error for a stage that appears in the chains, but wasn't passed to the builder.
 pub(super) fn not_given(name: &str) -> Problem {
     let text = format!("the chains name `{name}`, but no stage with this name is in the list");
     let help = format!("add the stage to the list: `Stage::new(\"{name}\", …)`");
     Problem { code: "unknown-stage", text, help }
 }
 
-/// A stage was given that the chains don't name.
+/// The error for a stage that was passed to the builder, but doesn't appear in the chains.
 pub(super) fn not_in_chains(name: &str) -> Problem {
     let text = format!("the stage `{name}` is in the list, but not in the chains");
     let help = format!("add `{name}` to a chain, or add the stage with `handle_events_with`");

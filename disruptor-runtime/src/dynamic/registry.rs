@@ -32,8 +32,8 @@ pub(super) struct Member {
     pub(super) name: &'static str,
     writes: bool,
     pub(super) poller: bool,
-    /// The ids of its upstream stages, excluding those implied by others; empty if it waits for the
-    /// producers.
+    /// The ids of the stage's direct upstream stages, without transitive dependencies. Empty if the stage
+    /// waits for the producers.
     pub(super) after: Vec<u64>,
     pub(super) words: Vec<usize>,
     /// The words of released pollers that this stage may still read.
@@ -158,7 +158,7 @@ impl Registry {
         })
     }
 
-    /// Returns the stages as a graph, in their order.
+    /// Returns the stages and their dependencies as a graph.
     fn graph(&self) -> Graph {
         let mut graph = Graph::new();
         for member in &self.members {
@@ -193,7 +193,7 @@ impl Registry {
             problems.extend(problem::of_stage(new));
         }
         let ids: Vec<_> = graph.stages().collect();
-        // New stages can't wait for a stage that is leaving, or that may still fail to start.
+        // New stages can't wait for a stage that is being removed, or that may still fail to start.
         let known = |graph: &Graph, name: &str| {
             let stage = graph.stage_named(name)?;
             self.members.get(stage.index()).is_none_or(|member| member.state == State::Live).then_some(stage)

@@ -63,7 +63,7 @@ impl<E: 'static> Stage<E> {
     }
 
     /// Creates a stage whose handler is constructed on the stage's own thread and stays there, so it doesn't
-    /// have to be `Send`. The pipeline returns `()` for it.
+    /// have to be `Send`. The pipeline returns `()` instead of the handler.
     pub fn made<H: Handler<E> + 'static>(
         name: impl Into<String>,
         factory: impl FnOnce() -> H + Send + 'static,
@@ -72,8 +72,8 @@ impl<E: 'static> Stage<E> {
     }
 
     /// Creates a stage whose handler may change the events. The handler is a function or closure with the
-    /// argument `(&mut event)`, or a value whose type implements [`HandlerMut`](crate::HandlerMut). No other
-    /// stage may run at the same time.
+    /// argument `(&mut event)`, or a value whose type implements [`HandlerMut`](crate::HandlerMut). The
+    /// topology must not let any other stage run in parallel with this one.
     pub fn writing<H, Kind: 'static>(name: impl Into<String>, handler: H) -> Self
     where
         H: HandleMut<E, Kind> + Send + 'static,
@@ -92,8 +92,8 @@ impl<E: 'static> Stage<E> {
         Self::of(name, false, Role::Pool(workers, Share::Turns))
     }
 
-    /// Creates a pool whose workers may modify their events. The events are distributed round-robin. No other
-    /// stage may run at the same time.
+    /// Creates a pool whose workers may modify their events. The events are distributed round-robin. The
+    /// topology must not let any other stage run in parallel with the pool.
     pub fn writing_pool<H, Kind: 'static>(
         name: impl Into<String>,
         workers: impl IntoIterator<Item = H>,

@@ -36,12 +36,12 @@ use crate::sync::{Arc, Mutex, Ordering, lock};
 /// before you start the pipeline. It is cheap to clone, and may outlive the pipeline.
 ///
 /// An added stage receives every event from its starting sequence on, in order and exactly once. The other
-/// stages lose no events and keep running. A producer waits for the change only if it needs free slots at
-/// that moment.
+/// stages lose no events and keep running. Adding or removing a stage blocks a producer only if the producer
+/// needs free slots at that moment.
 pub struct Stages<E, P = One> {
     memory: Arc<Dynamic<E, P>>,
-    /// The default wait strategy for stages. Behind a lock, because a wait strategy doesn't have to be
-    /// `Sync`.
+    /// The default wait strategy for stages. It is protected by a lock, because a wait strategy doesn't have
+    /// to be `Sync`.
     wait: Arc<Mutex<AnyWait>>,
     /// The stack size of each thread in bytes, if it was set.
     stack_size: Option<usize>,
@@ -143,7 +143,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if let Role::Poller(_) = stage.role {
             return Err(AddError::Refused(vec![problem::poller_as_stage(&stage.name)]));
         }
-        // Cloned before the stage is added, as this runs the user's code.
+        // Clone the wait strategy before adding the stage, because cloning runs user code.
         let wait = lock(&self.wait).clone();
         // Keeps the pipeline's events alive until the new threads are counted.
         let _entering = self.enter()?;
@@ -288,8 +288,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if !by.is_empty() {
             return Err(RemoveError::WaitedOn { stage, by });
         }
-        // Another stage counts as remaining only once it has started, because its start may still fail. It is
-        // always allowed to repeat the request for a stage that is already being removed.
+        // At least one other stage must remain. Stages that are still starting don't count, because they may
+        // fail to start. Removing a stage that is already being removed is always allowed.
         let mut others = registry.members().iter().filter(|member| member.id != id);
         if !leaves && !others.any(|other| other.state == State::Live) {
             return Err(RemoveError::Last { stage });
@@ -308,7 +308,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             // Relaxed: the stage polls this flag repeatedly. The caller wakes parked stages afterwards.
             self.memory.removal(word).leaving.store(true, Ordering::Relaxed);
         }
-        // Read while the registry is locked, as the words still belong to this stage.
+        // Read the launch numbers while the registry is locked, because the words can't be reassigned to
+        // another stage during that time.
         let starts = self.memory.cold().control.starts(&words);
         Ok(Leaving { id, stage, words, starts })
     }
@@ -320,7 +321,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
     }
 }
 
-/// A stage that was told to end.
+/// A stage whose removal has been requested.
 struct Leaving {
     id: u64,
     stage: &'static str,

@@ -1,10 +1,10 @@
 //! The end of a pipeline. This module detects when no stage will handle events any more, and then drops the
 //! events in the ring.
 //!
-//! An event may own something that a thread waits for, such as the sender of a reply. That thread may also
-//! own the producer, which keeps the ring alive. The events are therefore dropped when the last stage has
-//! ended, not when the ring is freed. Slots that a producer may still be writing at that moment are skipped.
-//! The events in those slots are dropped when they are published.
+//! An event may own something that a thread is waiting on, such as the sending half of a reply channel. That
+//! thread may also own the producer, which keeps the ring alive. The events are therefore dropped when the
+//! last stage has ended, not when the ring is freed. Slots that a producer may still be writing at that
+//! moment are skipped. The events in those slots are dropped when they are published.
 //!
 //! A slot whose event was dropped is marked as empty in [`End`]. No producer can claim the slot, because the
 //! stream is closed. No stage reads it, because all stages have ended. The ring's destructor skips it.
@@ -35,7 +35,7 @@ pub(crate) fn leave<M: Memory>(memory: &M) {
 /// becomes true.
 pub(crate) fn check<M: Memory>(memory: &M) {
     if memory.takes_events() {
-        // The thread that closes the pipeline calls this again.
+        // The pipeline is still open. This function is called again by the thread that closes the pipeline.
         return;
     }
     let control = &memory.cold().control;
@@ -123,7 +123,7 @@ fn drop_slots<M: Memory>(memory: &M, word: usize, slots: u64) {
     while taken != 0 {
         let slot = memory.slot(word * 64 + taken.trailing_zeros() as usize);
         // SAFETY: every stage has ended, and no producer may write to the slot (`FreeSlots`). Only this
-        // thread has marked it, and whatever frees the ring skips marked slots.
+        // thread has marked the slot as emptied, and the ring's destructor skips marked slots.
         quietly(|| unsafe { ptr::drop_in_place(slot) });
         taken &= taken - 1;
     }
@@ -172,7 +172,7 @@ pub(crate) unsafe fn drop_rest<E>(slots: *mut [UnsafeCell<E>], end: &End) {
     }
 }
 
-/// A guard that counts a starting stage among the stages that may access events.
+/// A guard that registers a starting stage as a user of the events, so that they aren't dropped.
 pub(crate) struct Entering<'a, M: Memory>(&'a M);
 
 impl<'a, M: Memory> Entering<'a, M> {
@@ -192,7 +192,7 @@ impl<M: Memory> Drop for Entering<'_, M> {
 
 /// Call this when the thread of the stage with this word has finished.
 pub(crate) fn stage_ended(memory: &dyn AnyMemory, word: usize) {
-    // Leave first, so that the events are already dropped when a join returns.
+    // Call `leave` first, so that the events are already dropped when a join returns.
     memory.leave();
     memory.control().ended(word);
 }

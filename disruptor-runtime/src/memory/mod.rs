@@ -1,5 +1,5 @@
 //! The memory of a pipeline: its progress words at fixed offsets, followed by its ring. Several processes can
-//! share these. Process-local state comes after them.
+//! share the words and the ring. Process-local state comes after them.
 
 pub(crate) mod end;
 #[cfg(feature = "async")]
@@ -56,7 +56,7 @@ pub unsafe trait Memory: AnyMemory {
     /// The process-local state of the stages, in the same order.
     fn local_words(&self) -> &[LocalWords];
 
-    /// Whether anybody waits for the producers.
+    /// Records whether any thread or task is waiting for the producers.
     fn waiting(&self) -> &Waiting;
 
     /// The ring.
@@ -65,8 +65,8 @@ pub unsafe trait Memory: AnyMemory {
     /// The state that threads share off the hot path.
     fn cold(&self) -> &Cold;
 
-    /// True if waiting threads may park, where their types allow it. This is a constant, except for pipelines
-    /// that are built at run time.
+    /// True if waiting threads may park, provided that their wait strategies can park. This is a constant,
+    /// except for pipelines that are built at run time.
     #[inline(always)]
     fn wakes(&self) -> bool {
         true
@@ -78,8 +78,8 @@ pub unsafe trait Memory: AnyMemory {
         false
     }
 
-    /// Called when the stage with this word has stored its end and no longer touches any event. Its handler
-    /// hasn't been notified yet.
+    /// Called when the stage with this word has stored its end flag and no longer touches any event. Its
+    /// handler hasn't been notified yet.
     fn left(&self, word: usize) {
         let _ = word;
     }
@@ -128,7 +128,7 @@ pub struct StageWords {
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct ColdWords {
-    /// Whether anybody waits for this stage to advance.
+    /// Records whether any thread or task is waiting for this stage to advance.
     pub(crate) advanced: Waiting,
     /// Number of events that the stage skipped because its handler failed on them.
     pub(crate) skipped: Tally,
@@ -150,7 +150,7 @@ pub struct LocalWords {
 impl ColdWords {
     /// Whether this was a released poller. Call this only after an Acquire load has seen the word's `END`.
     pub(crate) fn is_released(&self) -> bool {
-        // Relaxed: set before the end is stored.
+        // Relaxed: this flag is set before the end flag is stored.
         self.released.load(Ordering::Relaxed)
     }
 }
@@ -181,7 +181,7 @@ pub struct RingMemory<E, P, const N: usize, const S: usize> {
 struct SharedPart<E, P, const N: usize, const S: usize> {
     head: P,
     stages: [StageWords; S],
-    /// Whether anybody waits for the producers.
+    /// Records whether any thread or task is waiting for the producers.
     published: CachePadded<Waiting>,
     /// Dropped manually, because some slots may already have been emptied when the pipeline ended.
     ring: CachePadded<ManuallyDrop<[UnsafeCell<E>; N]>>,
@@ -344,12 +344,12 @@ impl<E> Drop for Filled<E> {
     }
 }
 
-/// A pipeline's memory with its types erased, as seen from outside.
+/// A type-erased view of a pipeline's memory, for code outside the stage and producer loops.
 pub trait AnyMemory: Send + Sync {
     fn control(&self) -> &Control;
     fn ring(&self) -> usize;
     fn claimed(&self) -> i64;
-    /// Returns the word of the producers for a stage that has handled everything below `next`.
+    /// Returns the producers' progress word, as seen by a stage that has handled every event below `next`.
     fn published_word(&self, next: Sequence) -> i64;
     /// Calls `visit` with each signal.
     fn signals(&self, visit: &mut dyn FnMut(Signal<'_>));
@@ -509,7 +509,7 @@ impl StageWords {
         self.word.store(word | END, Ordering::Release);
     }
 
-    /// Resets the words for another stage, while nobody reads them.
+    /// Resets the words so that another stage can use them. No thread may be reading them.
     pub(crate) fn reset(&self) {
         self.word.store(0, Ordering::Relaxed);
         self.cold.skipped.store(0, Ordering::Relaxed);

@@ -34,8 +34,8 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
     /// calling `event`.
     ///
     /// # Safety
-    /// The segment was made for this type. Bytes that another process has written to the slots are valid
-    /// events in this one.
+    /// The segment was created for this type. Bytes that another process has written to the slots are valid
+    /// events in this process.
     pub(crate) unsafe fn in_segment(
         _: Ring<E, N, S>,
         topology: &'static Topology,
@@ -80,7 +80,7 @@ impl<E, P, const N: usize, const S: usize> RingMemory<E, P, N, S> {
         let left =
             unsafe { segment.unmap((&raw mut self.shared).cast(), size_of::<SharedPart<E, P, N, S>>()) };
         if !left {
-            // The allocation must never be reused.
+            // The segment is still mapped, so the allocation must never be reused.
             std::mem::forget(self.this.take());
         }
     }

@@ -34,8 +34,8 @@ fn no_stage_sees_an_aborted_claim() {
     });
 }
 
-/// The slot of the gap becomes the second slot of a batch in the next lap. A stage that finds the batch's
-/// first event must also find the second.
+/// The slot of the aborted claim is reused as the second slot of a batch in the next lap. A stage that finds
+/// the batch's first event must also find the second.
 #[test]
 fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
     check(2, || {

@@ -5,7 +5,7 @@
 //!
 //! Bounds: a ring of two slots, two events (three in the model of the producer's gates), and as many stages
 //! as the topology needs. Longer chains would only repeat the interaction between two stages, and wider
-//! fan-ins would only repeat the fan-in of two. The wait strategies yield.
+//! fan-ins would only repeat the fan-in of two. All threads use a yielding wait strategy.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head, Workers};

@@ -6,9 +6,9 @@
 //!
 //! Bounds: a ring of two slots, and two or three events. The models cover each edge on which a thread can
 //! park: from producer to stage, from stage to stage, and from stage to producer. Each edge has one thread
-//! that parks and one that wakes it. A fan-in waits for its two words one after the other. In these models
-//! `LiteBlocking` uses fences on both sides, because loom can't model the kernel's fence. `asymmetric` has a
-//! test of the kernel's fence.
+//! that parks and one that wakes it. A fan-in stage waits for its two upstream stages one after the other. In
+//! these models `LiteBlocking` uses fences on both sides, because loom can't model the kernel's fence.
+//! `asymmetric` has a test of the kernel's fence.
 //!
 //! A dozing stage relies on timing: if it misses a publication, that publication is visible by the time the
 //! stage polls again. Loom can't express this guarantee. The models therefore omit the cases in which only

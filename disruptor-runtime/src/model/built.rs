@@ -130,7 +130,7 @@ fn a_drain_ends_a_producers_wait_for_a_poller() {
 }
 
 /// The stage is removed while the producer is parked waiting for it, or is about to park. The producer's
-/// thread polls the other gate.
+/// thread also drives the poller that is the second gate.
 #[test]
 fn a_removed_stage_does_not_hold_back_the_producer() {
     check(1, || {

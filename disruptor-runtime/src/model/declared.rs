@@ -107,7 +107,8 @@ fn a_producer_waits_for_the_stage_beside_a_released_poller() {
     });
 }
 
-/// Only the producers are left. No producer may write to a slot that another producer is still writing.
+/// After the poller is dropped, the pipeline has no stages. No producer may write to a slot that another
+/// producer is still writing.
 #[test]
 fn producers_without_stages_do_not_write_to_the_same_slot() {
     check(2, || {

@@ -1,5 +1,5 @@
-//! The end of a pipeline drops the events in its ring. In these models, it does so while a poller reads, or
-//! while producers publish, wait for a slot, or finish a late write.
+//! When a pipeline ends, the events in its ring are dropped. In these models, the pipeline ends while a
+//! poller is reading, or while producers are publishing, waiting for a slot, or finishing a write.
 //!
 //! Bounds: a ring of two slots, one stage or poller, one or two producers, and one thread that ends the
 //! pipeline. An event writes to its cell when it is dropped, so a drop concurrent with any other access is a

@@ -35,7 +35,8 @@ fn a_failure_ends_later_stages_and_the_producer() {
     });
 }
 
-/// A stage may see only the final progress word of the failed stage, and must then also see its writes.
+/// A downstream stage may see only the last progress word that the failed stage stored. Even in that case, it
+/// must see the failed stage's writes to the events.
 #[test]
 fn later_stages_see_the_events_before_a_failure() {
     check(2, || {

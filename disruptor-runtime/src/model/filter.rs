@@ -38,8 +38,8 @@ fn the_next_stage_does_not_see_withheld_events() {
     }
 }
 
-/// The last stage doesn't read the filter's progress word. It learns of the mark only from the word of the
-/// middle stage.
+/// The last stage doesn't read the filter's progress word. Only the middle stage's progress word tells the
+/// last stage that an event was withheld.
 #[test]
 fn a_stage_after_the_next_one_does_not_see_withheld_events() {
     check(1, || {

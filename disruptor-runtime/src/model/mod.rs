@@ -64,7 +64,7 @@ fn check(preemptions: usize, model: impl Fn() + Sync + Send + 'static) {
 #[derive(Debug, Default)]
 pub(super) struct Event(cell::UnsafeCell<u64>);
 
-// SAFETY: loom ends a model in which two threads access the value at the same time and one of them writes.
+// SAFETY: loom fails a model in which two threads access the value at the same time and one of them writes.
 unsafe impl Sync for Event {}
 
 impl Event {
@@ -126,7 +126,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         Self(memory)
     }
 
-    /// Returns the first producer, with the gates `G` and the wait strategy `wait`. `F` stands for the wait
+    /// Returns the first producer, with the gates `G` and the wait strategy `wait`. `F` lists the wait
     /// strategies of the first stages.
     fn producer<G, F: Waiters, W: Wait>(&self, wait: W) -> Producing<P, G, W, F, STAGES>
     where
@@ -144,7 +144,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         self.producer(Yielding::default())
     }
 
-    /// Starts a stage that records the values of its events. It waits for `B`, and `F` stands for the wait
+    /// Starts a stage that records the values of its events. It waits for `B`, and `F` lists the wait
     /// strategies of the stages that wait for it.
     fn reads<B, F: Waiters>(&self, word: usize, wait: impl Wait) -> Running
     where
@@ -192,8 +192,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
         })
     }
 
-    /// Returns a poller that waits for `B`. `F` stands for the wait strategies of the stages that wait for
-    /// it.
+    /// Returns a poller that waits for `B`. `F` lists the wait strategies of the stages that wait for it.
     fn poller<B, F: Waiters, W: Wait>(&self, word: usize, wait: W, on_drop: OnDrop) -> Polled<P, B, W, STAGES>
     where
         B: Barrier<RingMemory<Event, P, RING, STAGES>> + Default,
@@ -240,7 +239,7 @@ where
 {
     let mut stage = Stage::new(ByMut::new(given(handler))).wait(wait);
     let at = At { name: STAGES.stages[word].name, word };
-    // SAFETY: as above, and no stage runs beside one that writes.
+    // SAFETY: as above, and no stage runs in parallel with a writing stage.
     unsafe { run::<M, B, F, _, _, _, ()>(memory, at, &mut stage, &mut (), B::default()) };
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Bounds: two producers, one stage, a ring of two slots, and three events. With two producers, claims can
 //! overlap and can be published out of order. The third event reuses a slot. Two of the models have different
-//! bounds. The wait strategies yield.
+//! bounds. All threads use a yielding wait strategy.
 
 use super::{Model, check, read};
 use crate::barrier::{After, Head};

@@ -71,7 +71,8 @@ fn publish_each_loses_no_event_with_a_room_check_per_two_events() {
     each_by::<2>();
 }
 
-/// Here the fast path needs room for only one event, so it is also taken for reused slots.
+/// In this model the fast path needs only one free slot, so the producer also takes the fast path when it
+/// reuses slots.
 #[test]
 fn publish_each_loses_no_event_with_a_room_check_per_event() {
     each_by::<1>();
@@ -97,7 +98,8 @@ fn publish_batches_loses_no_event_with_a_room_check_per_two_batches() {
     batches_by::<2>();
 }
 
-/// Here the fast path needs room for only one batch, so it is also taken for reused slots.
+/// In this model the fast path needs room for only one batch, so the producer also takes the fast path when
+/// it reuses slots.
 #[test]
 fn publish_batches_loses_no_event_with_a_room_check_per_batch() {
     batches_by::<1>();

@@ -41,8 +41,8 @@ where
     /// nothing.
     ///
     /// # Safety
-    /// The segment was made for this type of pipeline. Events have no pointers, and what another process
-    /// writes to them is valid here.
+    /// The segment was created for this type of pipeline. Events have no pointers, and any event that another
+    /// process writes is valid in this process.
     #[doc(hidden)]
     pub unsafe fn place(
         mut self,
@@ -97,9 +97,9 @@ where
     tasks: Vec<Task<'static>>,
     /// The progress words of the stages that run in other processes.
     elsewhere: Vec<usize>,
-    /// The progress words of the pollers that this process has.
+    /// The progress words of the pollers that this process owns.
     polled: Vec<usize>,
-    /// How this process was built to run the stage with each word, and the producer.
+    /// The role of each stage, by progress word, and of the producer, as compiled into this process.
     roles: Vec<(Option<usize>, Role)>,
     collect: Collect<'static, S::Handlers>,
     pollers: S::Pollers,
@@ -119,7 +119,7 @@ where
         self.tasks.iter().flat_map(|task| &task.words).copied().collect()
     }
 
-    /// Returns the progress words of the pollers that this process wants.
+    /// Returns the progress words of the pollers that this process has requested.
     pub fn polled(&self) -> &[usize] {
         &self.polled
     }
@@ -171,7 +171,7 @@ where
         }
     }
 
-    /// Starts the stages of this process. The pipeline doesn't end when the result is dropped.
+    /// Starts the stages of this process. The pipeline doesn't end when the returned handle is dropped.
     ///
     /// # Safety
     /// No other process runs any of these stages.

@@ -24,13 +24,14 @@ pub(crate) fn cores() -> Vec<usize> {
 pub(crate) struct Core {
     /// The core's number.
     pub(crate) id: usize,
-    /// The lowest number of the hardware threads that share this physical core.
+    /// The lowest id among the hardware threads that share this physical core.
     pub(crate) physical: usize,
-    /// The lowest number of the cores that share its last-level cache.
+    /// The lowest id among the cores that share this core's last-level cache.
     pub(crate) cache: usize,
     /// Its NUMA node.
     pub(crate) node: usize,
-    /// True if the scheduler runs a thread here only if the thread asks for this core.
+    /// True if the core is isolated. The scheduler uses an isolated core only for threads that explicitly
+    /// request it.
     pub(crate) isolated: bool,
 }
 
@@ -56,7 +57,7 @@ impl Machine {
         for core in &mut machine.cores {
             let directory = sys.join(format!("devices/system/cpu/cpu{}", core.id));
             let lowest = |file: &Path| list(file).and_then(|cores| cores.into_iter().min());
-            // Tries the newer name first, as Linux will remove the older one.
+            // Try the newer file name first, because the older name is deprecated.
             core.physical = lowest(&directory.join("topology/core_cpus_list"))
                 .or_else(|| lowest(&directory.join("topology/thread_siblings_list")))
                 .unwrap_or(core.id);
@@ -169,7 +170,7 @@ pub(super) mod tests {
         ];
         for (id, siblings) in [(0, "0,2"), (1, "1,3"), (2, "0,2"), (3, "1,3"), (5, "4-5")] {
             let directory = format!("devices/system/cpu/cpu{id}");
-            // One of them has only the older file name.
+            // One core has only the older file name.
             let name = if id == 2 { "thread_siblings_list" } else { "core_cpus_list" };
             files.push((format!("{directory}/topology/{name}"), format!("{siblings}\n")));
             files.push((format!("{directory}/cache/index0/level"), "1\n".to_owned()));

@@ -64,7 +64,7 @@ impl ThreadPlace {
     /// Pins the thread to a core.
     ///
     /// # Errors
-    /// Returns [`PlaceError::NoSuchCore`] if the machine doesn't have it.
+    /// Returns [`PlaceError::NoSuchCore`] if the machine has no such core.
     pub fn core(mut self, core: usize) -> Result<Self, PlaceError> {
         let known = cores();
         // Some systems don't list their cores.

@@ -8,7 +8,7 @@ use crate::run_plan::Warning;
 #[derive(Debug, Default)]
 pub(crate) struct HugePages {
     wanted: bool,
-    /// The memory for which they were requested.
+    /// The memory for which huge pages were requested.
     asked: Option<Range<usize>>,
     refused: Option<String>,
 }
@@ -35,7 +35,7 @@ impl HugePages {
     }
 
     /// Call this after the memory is written. Returns the number of bytes on huge pages, if they were
-    /// requested, and a warning if they don't cover everything.
+    /// requested, and a warning if huge pages don't cover the whole range.
     pub(crate) fn made(self) -> (Option<usize>, Vec<Warning>) {
         if !self.wanted {
             return (None, Vec::new());

@@ -7,7 +7,7 @@ use core_affinity::CoreId;
 use super::machine::Machine;
 use crate::sync::process::thread;
 
-/// The size of the OS's CPU sets. `core_affinity` panics beyond it.
+/// The size of the OS's CPU sets. `core_affinity` panics for a higher core number.
 const MAX_CORES: usize = 1024;
 
 /// Whether the OS can pin threads. Apple's systems can't: they only accept a hint about which threads share a

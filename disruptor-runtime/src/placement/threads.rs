@@ -35,8 +35,8 @@ pub(crate) struct Placement {
     pub(crate) core: Option<usize>,
     /// True if the user requested this core, so the pipeline doesn't start without it.
     pub(crate) required: bool,
-    /// The cores that the thread may use if it isn't pinned. `None` means the same as for the thread that
-    /// starts it.
+    /// The cores that the thread may use if it isn't pinned. With `None`, the thread inherits the affinity of
+    /// its parent thread.
     pub(crate) shared: Option<Arc<[usize]>>,
     pub(crate) priority: Option<u8>,
 }
@@ -97,7 +97,8 @@ pub(crate) fn choose_cores(threads: &mut [(&str, &mut Placement)], warnings: &mu
     }
 }
 
-/// Like [`choose_cores`], but adopts another process's choice, which has a core or `None` for each thread.
+/// Like [`choose_cores`], but uses the cores that another process has chosen. That choice has a core, or
+/// `None`, for each thread.
 pub(crate) fn adopt_cores(
     threads: &mut [(&str, &mut Placement)],
     chosen: &[Option<usize>],
@@ -139,7 +140,7 @@ fn unpin(threads: &mut [(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
 pub(crate) fn warn_if_caller_is_pinned(threads: &[(&str, &mut Placement)], warnings: &mut Vec<Warning>) {
     let unpinned = threads.iter().filter(|(_, placement)| placement.core.is_none());
     let unpinned: Vec<_> = unpinned.map(|(name, _)| (*name).to_owned()).collect();
-    // `Allowed::now` starts a thread, so ask only if the calling thread may use a single core.
+    // `Allowed::now` starts a thread, so call it only if the calling thread is restricted to a single core.
     if !unpinned.is_empty()
         && super::mask().is_some_and(|mask| mask.len() == 1)
         && let Some(core) = Allowed::now().pinned()

@@ -30,8 +30,8 @@ pub fn polled<E, const N: usize, const STAGES: usize>(
 /// Creates a polled stage that reads the field that the projection picks.
 ///
 /// # Safety
-/// The projection picks the field that the stage's argument list names, and touches nothing. If another stage
-/// may read the field at the same time, it is `Sync`.
+/// The projection picks the field that the stage's argument list names, and accesses no memory. If another
+/// stage may read the field at the same time, the field must be `Sync`.
 pub unsafe fn polled_field<Event, Part: Send, Project>(
     (_, project): (Events<Event>, Project),
     on_drop: OnDrop,
@@ -62,7 +62,7 @@ where
 /// the poller's type.
 ///
 /// # Safety
-/// If another stage may read the part at the same time, it is `Sync`.
+/// If another stage may read the part at the same time, the part must be `Sync`.
 pub unsafe fn polled_by<E, V: View<E, Part: Send>, const N: usize, const STAGES: usize>(
     _: Ring<E, N, STAGES>,
     view: V,
@@ -118,7 +118,7 @@ pub unsafe trait PolledConfig<M: Memory>: Sized {
     ) -> Poller<M, B, Self::Wait, Self::View>;
 }
 
-// SAFETY: passes on what it is given.
+// SAFETY: `poller` forwards its arguments unchanged.
 unsafe impl<M: Memory, V: View<M::Event>, W: Wait> PolledConfig<M> for PolledStage<V, W> {
     type Wait = W;
     type View = V;

@@ -152,8 +152,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
 
     /// Returns a handle whose polls handle at most `events` events each.
     pub fn take(&mut self, events: usize) -> Take<'_, M, B, W, V> {
-        // Caps the limit at the ring size. More events are never available, and a larger number might
-        // overflow a sequence.
+        // Caps the limit at the ring size. No more events than that are ever available, and a larger number
+        // might overflow a sequence.
         let most = events.min(self.memory.ring());
         Take::new(self, most)
     }
@@ -175,7 +175,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         self.poll_rare_cases(most, &mut |part, sequence, last| handle(part, sequence, last).into_flow())
     }
 
-    /// The rare cases: there may be no events, gaps among them, or an end.
+    /// Handles the rare cases: no events are available, the events contain gaps, or the stream has ended.
     #[inline(never)]
     fn poll_rare_cases(&mut self, most: usize, handle: &mut Handle<'_, V::Part>) -> Result<Poll, PollError> {
         match self.available(most)? {
@@ -240,7 +240,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         Ok(Some((progress::count(word).min(next.saturating_add(most as i64)), gaps)))
     }
 
-    /// Stores in the progress word that the poller has ended, with these flags, and returns the reason.
+    /// Marks the poller as ended in its progress word, together with these flags. Returns the reason why it
+    /// ended.
     #[cold]
     fn end(&mut self, flags: i64) -> Closed {
         self.memory.end_stage(self.word, self.place.next | self.place.gap_flag_at_end() | flags);

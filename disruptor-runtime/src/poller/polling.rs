@@ -18,9 +18,9 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     /// the `async` feature.
     ///
     /// A declared poller gets wake-ups if its wait strategy blocks (`wait: Blocking`). A builder's poller
-    /// gets them if any stage of the pipeline, the poller itself or the producer was built with a blocking
-    /// wait strategy (see [`Stage::wait`](crate::dynamic::Stage::wait)), or if
-    /// [`Builder::wake_ups`](crate::Builder::wake_ups) was called.
+    /// gets wake-ups if the poller, any stage or the producer has a blocking wait strategy (see
+    /// [`Stage::wait`](crate::dynamic::Stage::wait)). It also gets them if you have called
+    /// [`Builder::wake_ups`](crate::Builder::wake_ups).
     ///
     /// The future is cancel-safe: the events that its closure has handled count as handled, and the rest is
     /// redelivered.
@@ -45,7 +45,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
 pub struct Polling<'p, M: Memory, B: Barrier<M>, W, V, R, F> {
     poller: &'p mut Poller<M, B, W, V>,
     handle: F,
-    /// The key of its wakers, once it has waited.
+    /// The id under which the future's wakers are registered. Set when the future first waits.
     waiter: Option<WaiterId>,
     returned: PhantomData<fn() -> R>,
 }

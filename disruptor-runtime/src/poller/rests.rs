@@ -1,4 +1,4 @@
-//! Short delays ("rests") between polls, like those in a stage's own loop.
+//! Short pauses between polls, like the pauses in a stage's own loop. The code calls such a pause a `rest`.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use crate::publication::Publication;
 use crate::stage::adaptive_pause::{AdaptivePause, Source};
 use crate::wait::{Wait, next_poll};
 
-/// Decides whether a dedicated polling thread rests after a small batch, so that more events can accumulate.
+/// Decides whether a dedicated polling thread pauses after a small batch, so that more events can accumulate.
 /// See [`AdaptivePause`].
 #[doc(hidden)]
 #[derive(Debug)]
@@ -24,15 +24,15 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[must_use]
     pub fn rests(&self) -> Rests {
         let source = Source::of::<M::Event>(B::FIRST && M::Head::MULTI_PRODUCER);
-        // A dedicated polling thread makes one call per event, so it gains less from each rest than a stage
+        // A dedicated polling thread makes one call per event, so it gains less from each pause than a stage
         // does.
         let source = source.with_gain(1.1);
         Rests { pause: AdaptivePause::new(&self.wait, source), source }
     }
 
-    /// Waits for at most `limit` until events are available or the stream ends, but handles no events. The
-    /// compiler can inline the closure of a following [`poll`](Self::poll) into the event loop, which it
-    /// can't do for [`poll_within`](Self::poll_within).
+    /// Waits for at most `limit` until events are available or the stream ends, but handles no events. Call
+    /// [`poll`](Self::poll) afterwards. The compiler can inline the closure of `poll` into the event loop,
+    /// but not the closure of [`poll_within`](Self::poll_within).
     #[doc(hidden)]
     pub fn wait_within(&mut self, limit: Duration) {
         let begun = Instant::now();

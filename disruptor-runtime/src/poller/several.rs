@@ -113,7 +113,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     }
 }
 
-/// The maximum sleep between two polls while idle. Polling then uses at most a few thousandths of a core.
+/// The maximum sleep between two polls while idle. Polling then uses at most a fraction of a percent of a
+/// core.
 const MAX_SLEEP: Duration = Duration::from_millis(2);
 
 /// Combines the results of two polls.

@@ -5,8 +5,8 @@ use std::marker::PhantomData;
 /// Picks the part of an event that a poller reads.
 ///
 /// # Safety
-/// [`part`](Self::part) touches nothing, and returns a pointer to a part of the event that is valid as long
-/// as the event is. The poller's declaration says that it reads this part.
+/// [`part`](Self::part) accesses no memory, and returns a pointer to a part of the event that is valid as
+/// long as the event is. The poller's declaration says that it reads this part.
 pub unsafe trait View<E>: Send {
     /// The part.
     type Part;
@@ -42,13 +42,13 @@ impl<A, P> Field<A, P> {
     /// Creates a view of the field that `project` picks.
     ///
     /// # Safety
-    /// `project` picks a field that the poller is declared to read, and touches nothing.
+    /// `project` picks a field that the poller is declared to read, and accesses no memory.
     pub(super) unsafe fn new(project: P) -> Self {
         Self { project, field: PhantomData }
     }
 }
 
-// SAFETY: the caller of `new` guarantees it.
+// SAFETY: the caller of `new` guarantees the trait's requirements.
 unsafe impl<E, A, P: Fn(*mut E) -> (*const A,) + Send> View<E> for Field<A, P> {
     type Part = A;
 

@@ -67,8 +67,8 @@ pub unsafe trait Claims {
     fn abort_claim(&mut self);
 }
 
-/// A claim that its guard hasn't published or aborted yet, in a pipeline with several producers. Also stores
-/// the producer's limit from before the claim.
+/// In a pipeline with several producers, a claim that hasn't been published or aborted yet. Also stores the
+/// producer's limit from before the claim.
 pub(super) struct Open {
     pub(super) first: Sequence,
     pub(super) count: usize,

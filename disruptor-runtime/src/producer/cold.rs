@@ -25,9 +25,9 @@ impl<Types: ProducerTypes> ColdState<Types> {
     }
 }
 
-/// A producer on its slow path. The claimant is a copy, so the address of the producer itself never escapes.
-/// A publishing loop can therefore keep the producer's fields in registers. Otherwise the loop would have to
-/// store and reload those fields around each store of the cursor.
+/// The producer's state on the slow path. It contains a copy of the claimant, so the address of the producer
+/// itself never escapes. A publishing loop can therefore keep the producer's fields in registers. Otherwise
+/// the loop would have to store and reload those fields around each store of the cursor.
 pub(super) struct SlowPath<'a, Types: ProducerTypes> {
     pub(super) memory: &'a Types::Memory,
     pub(super) claimant: &'a mut Claimant,

@@ -23,13 +23,13 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// The future is cancel-safe: if it is dropped before it is ready, it has published nothing and holds no
     /// claim. This is because it claims slots only when there is room, and writes them immediately. With
-    /// several producers, the future therefore has no place in the queue for slots. Producers that wait in
+    /// several producers, the future therefore doesn't reserve slots while it waits. Producers that wait in
     /// [`publish`](Self::publish), or that find room first, take precedence.
     ///
-    /// A handler must not block its stage's thread on this future. If the handler's own stage keeps the ring
-    /// full, the handler deadlocks until the pipeline is halted, or closed by another thread. `publish`
-    /// detects this deadlock and fails. This method can't detect it, because it doesn't know on which thread
-    /// the task will be awaited. Use [`try_publish`](Self::try_publish) in handlers.
+    /// A handler must not block its stage's thread on this future. If the ring is full because of the
+    /// handler's own stage, the handler deadlocks until the pipeline is halted, or closed by another thread.
+    /// `publish` detects this deadlock and fails. This method can't detect it, because it doesn't know on
+    /// which thread the task will be awaited. Use [`try_publish`](Self::try_publish) in handlers.
     ///
     /// # Errors
     /// [`Closed`], as for `publish`. A sleeping task is woken when the pipeline closes.
@@ -143,7 +143,7 @@ where
 struct Room<'p, Types: ProducerTypes> {
     producer: &'p mut Producer<Types>,
     count: usize,
-    /// The id under which its wakers are registered, once it has waited.
+    /// The id under which the future's wakers are registered. Set when the future first waits.
     waiter: Option<WaiterId>,
 }
 

@@ -77,7 +77,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         unsafe { Self::over(Shared::new(memory), claimant, gates, wait) }
     }
 
-    /// Creates a producer from a claimant that has joined.
+    /// Creates a producer from a claimant that is already registered with the ring.
     ///
     /// # Safety
     /// As for [`new`](Self::new); and no other producer uses this claimant.
@@ -109,7 +109,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     fn on_slow_path<R>(&mut self, act: impl FnOnce(&mut SlowPath<'_, Types>) -> R) -> R {
         let mut claimant = self.claimant;
         // If `act` panics, for example in a custom wait strategy, the copy is lost. No code that may panic
-        // runs after a grant (`wait_for_space.rs`), so at worst the producer loses an increase of its limit.
+        // runs after a grant (`wait_for_space.rs`), so at worst the producer keeps an older, lower limit.
         let result =
             act(&mut SlowPath { memory: &self.memory, claimant: &mut claimant, cold: &mut self.cold });
         self.claimant = claimant;
@@ -231,8 +231,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         Ok(unsafe { self.write_batch(claim, count, write) })
     }
 
-    /// Returns a handle that monitors the pipeline and can stop it from elsewhere, even if
-    /// [`run`](crate::Pipeline::run) started it.
+    /// Returns a handle that monitors the pipeline and can stop it from another thread. This also works for a
+    /// pipeline that was started with [`run`](crate::Pipeline::run).
     #[must_use]
     pub fn monitor(&self) -> Monitor
     where
@@ -297,7 +297,7 @@ impl<Types: ProducerTypes> Drop for Producer<Types> {
     }
 }
 
-/// Ends the claimant of a dropped producer.
+/// Unregisters the claimant of a dropped producer.
 #[cold]
 #[inline(never)]
 fn leave<Types: ProducerTypes>(

@@ -73,7 +73,7 @@ fn prefetch_event<E>(slot: *mut E) {
     }
 }
 
-/// Prefetches for each line of a batch that begins at this sequence.
+/// Prefetches once for each cache line of the batch that begins at this sequence.
 #[inline(always)]
 pub(super) fn prefetch_batch<M: Memory>(memory: &M, first: usize, count: usize) {
     let events_per_line = events_per_line::<M::Event>();
@@ -92,8 +92,8 @@ pub(super) fn prefetch_batch<M: Memory>(memory: &M, first: usize, count: usize) 
 mod tests {
     use super::*;
 
-    /// True if one call per `events_per_line` events prefetches every cache line. If the events divide a line
-    /// evenly, no line may be prefetched twice.
+    /// True if one call per `events_per_line` events prefetches every cache line. If the cache line size is a
+    /// multiple of the event size, no line may be prefetched twice.
     fn meets_every_line<E>() -> bool {
         let (size, events_per_line) = (size_of::<E>(), events_per_line::<E>());
         events_per_line.is_power_of_two()

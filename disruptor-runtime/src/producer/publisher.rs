@@ -9,8 +9,8 @@ use crate::memory::Memory;
 
 /// A producer of any pipeline: declared or built, with one producer or several.
 ///
-/// The type of a declared pipeline's producer may be unnameable. A function that feeds any pipeline takes
-/// `&mut impl Publisher`:
+/// The type of a declared pipeline's producer may be unnameable. To accept the producer of any pipeline, a
+/// function can take `&mut impl Publisher`:
 ///
 /// ```
 /// use disruptor_runtime::{Closed, Publisher};

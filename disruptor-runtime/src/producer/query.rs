@@ -1,4 +1,4 @@
-//! Queries about the ring that a producer can answer.
+//! A producer's methods for querying the state of the ring.
 
 use super::{Producer, ProducerTypes};
 use crate::Sequence;

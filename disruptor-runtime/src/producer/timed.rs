@@ -16,7 +16,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// once.
     ///
     /// This method waits using the pipeline's `producer_wait`. A strategy that sleeps may overshoot `limit`
-    /// by one sleep interval. With several producers, this call has no place in the queue for slots.
+    /// by one sleep interval. With several producers, this call doesn't reserve slots while it waits.
     /// Producers that wait without a timeout, or that find room first, take precedence.
     ///
     /// # Errors

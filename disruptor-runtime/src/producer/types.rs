@@ -13,7 +13,7 @@ pub trait ProducerTypes {
     type Memory: Memory<Event = Self::Event>;
     /// The barrier that holds the producer back.
     type Gates: Barrier<Self::Memory>;
-    /// How the producer waits for it.
+    /// How the producer waits for free slots.
     type Wait: Wait;
     /// How the first stages wait for the producer.
     type FirstStages: Waiters;
@@ -30,7 +30,7 @@ impl<M: Memory, G: Barrier<M>, W: Wait, F: Waiters> ProducerTypes for (M, G, W, 
     type FirstStages = F;
 }
 
-/// The same types with another wait.
+/// The same types with another wait strategy.
 pub(crate) type WithWait<Types, W> = (
     <Types as ProducerTypes>::Memory,
     <Types as ProducerTypes>::Gates,

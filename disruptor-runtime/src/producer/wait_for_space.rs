@@ -78,7 +78,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let mut timeout = None;
         loop {
             let head = self.memory.head();
-            // Read this before the gates: a claim is abandoned only if there was no room after the close.
+            // Read the closed flag before the gates, so that a claim is abandoned only if there was no room
+            // after the close.
             let closed = head.is_closed();
             let (word, room) = pending.poll();
             if room && grant(self.memory, self.claimant, claim, word) {
@@ -86,8 +87,9 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 return Ok(claim);
             }
             // With several producers, other producers may have made later claims. A claim therefore stays
-            // pending during a drain, and the drain frees slots for it. The claim is abandoned once the
-            // slowest of the last stages has ended. At that point, later claims can't get room either.
+            // pending during a drain, because the draining stages still free slots for it. The claim is
+            // abandoned once the slowest of the last stages has ended. At that point, later claims can't get
+            // room either.
             if word & (END | HALT) != 0 || is_halted(self.memory) || (closed && !Types::MULTI_PRODUCER) {
                 pending.give_up();
                 return Err(self.closed());
@@ -179,8 +181,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
     }
 
     pub(super) fn closed(&self) -> Closed {
-        // Pairs with the Release of the close that the caller has seen, so the state that was set before it
-        // is visible, too.
+        // Pairs with the Release store that closed the stream, which the caller has seen. The pipeline state
+        // that was set before the close is therefore visible, too.
         fence(Ordering::Acquire);
         let control = &self.memory.cold().control;
         if control.failure().is_none()
@@ -192,8 +194,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
     }
 }
 
-/// Raises the limit of a claimant that has room, as far as the gates allow. Returns false once the stream is
-/// closed.
+/// Raises the claimant's limit as far as the gates allow. Call this once there is room for the claim. Returns
+/// false once the stream is closed.
 ///
 /// A single producer's limit never extends past the lap of the current claim, because the producer uses that
 /// lap to locate its slots. A batch that wraps around therefore takes this path, and so does the next claim.
@@ -212,7 +214,8 @@ fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: 
     granted
 }
 
-/// Wakes stages that have parked although the ring is full. Such stages have missed the latest events.
+/// Wakes any stages that are parked while the ring is full. This happens only if they missed the wake-up for
+/// the latest events.
 fn wake_if_parked<M: Memory>(memory: &M) {
     if !M::Head::MULTI_PRODUCER && memory.head().refuses_claims() {
         memory.published().notify();

@@ -6,25 +6,25 @@
 //!
 //! If producers do other work between two events, the cache lines aren't a bottleneck, and a backoff only
 //! wastes time. To tell the two cases apart, a producer counts the sequences that other producers claim
-//! during its backoff. The backoff has paid off if they claimed more than would be possible with the cache
-//! line moving for each event. A producer keeps backing off as long as it pays off. Otherwise the producer
-//! tries backing off only during periodic trials. All producers run their trials at the same sequences,
-//! because if only one of three contending producers backs off, the other two still contend.
+//! during its backoff. The backoff has paid off if they claimed faster than they could with one cache line
+//! transfer per event. A producer keeps backing off as long as it pays off. Otherwise the producer tries
+//! backing off only during periodic trials. All producers run their trials at the same sequences, because if
+//! only one of three contending producers backs off, the other two still contend.
 
 use std::time::Duration;
 
 use crate::Sequence;
 use crate::sync::{Stopwatch, of_thread, spin_for};
 
-/// A producer that claims a multiple of this value backs off before its next claim, provided that other
-/// producers have claimed since its previous claim. Values from 4 to 64 were measured, and 8 was the best or
-/// nearly so (docs/operating/tuning.md).
+/// After claiming a sequence that is a multiple of this value, a producer backs off before its next claim. It
+/// does so only if other producers have claimed slots since its previous claim. Values from 4 to 64 were
+/// measured, and 8 was the best or nearly so (docs/operating/tuning.md).
 pub(super) const BACK_OFF_EVERY: Sequence = 8;
 /// The length of a backoff, as a multiple of the time that a contended claim takes.
 const BACK_OFF: u32 = 100;
 /// Length of a trial, in sequences. All producers try to back off during a trial.
 const TRIAL: Sequence = 1 << 12;
-/// Distance between the beginnings of two trials.
+/// The number of sequences from the start of one trial to the start of the next.
 const TRIAL_DISTANCE: Sequence = 1 << 20;
 /// The distance between trials early in the stream, while producers start one by one.
 const EARLY_TRIAL_DISTANCE: Sequence = 1 << 16;
@@ -33,7 +33,7 @@ const MAX_SCORE: u8 = 16;
 /// The maximum claim time that is taken into account. If a claim took longer, the thread was preempted.
 const MAX_CLAIM: Duration = Duration::from_nanos(400);
 
-/// What a thread knows about the claims of other producers.
+/// A thread's measurements of the contention with other producers.
 #[derive(Clone, Copy, Debug)]
 struct Contention {
     /// The stream's position when this thread last considered a backoff, and the time that has elapsed since.
@@ -114,7 +114,7 @@ mod tests {
 
     const CLAIM: Duration = Duration::from_nanos(60);
 
-    /// A thread at sequence 0 whose contended claims take this long.
+    /// Returns the state of a thread at sequence 0, with this duration for a contended claim.
     fn after(claim: Duration) -> Contention {
         let mut contention = Contention::NONE;
         contention.claimed(claim);

@@ -15,7 +15,7 @@ use disruptor_topology::Producers;
 use crate::Sequence;
 use crate::lap::Lap;
 
-/// A producer's private state, beside the shared words.
+/// A producer's private state, which isn't part of the shared words.
 #[derive(Clone, Copy, Debug)]
 pub struct Claimant {
     /// The next sequence to claim. With several producers, this is the end of this producer's last claim, or
@@ -26,8 +26,8 @@ pub struct Claimant {
     /// With several producers: whether to consider a brief backoff before the next claim. A `try_` call never
     /// waits, so it postpones the backoff.
     pub(crate) backs_off: bool,
-    /// With a single producer: the lap that contains all sequences below the producer's known limit that it
-    /// hasn't claimed yet.
+    /// With a single producer: the current lap of the ring. All unclaimed sequences below the producer's
+    /// cached limit are in this lap.
     pub(crate) lap: Lap,
 }
 
@@ -146,8 +146,8 @@ pub unsafe trait Publication: Send + Sync {
         self.is_closed()
     }
 
-    /// Once the stream is closed, no claim reaches beyond this sequence, whether it was granted or waits for
-    /// room.
+    /// Returns an upper bound on all claims once the stream is closed. The bound covers granted claims and
+    /// claims that are waiting for room.
     fn claimable(&self) -> Sequence;
 
     /// True if the claim of this sequence has been finished by [`commit`](Self::commit) or

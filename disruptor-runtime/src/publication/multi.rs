@@ -25,7 +25,7 @@ pub struct Stamped<S> {
     stamps: CachePadded<S>,
 }
 
-/// What is known about the end of the stream.
+/// Where the stream ends, as far as that is known yet.
 #[repr(C)]
 struct Ends {
     /// The first sequence that was claimed too late; `i64::MAX` while the stream is open.
@@ -60,9 +60,9 @@ impl<S: Stamps> Stamped<S> {
     }
 }
 
-// SAFETY: a claim is what one read-modify-write on `claimed` has added, so no other producer has it. The
-// stamps of a batch are stored with Release after all its slots are written, the first slot's stamp last.
-// Readers load the stamps and then fence with Acquire.
+// SAFETY: each claim is the range that one read-modify-write has added to `claimed`, so no two producers get
+// the same sequences. The stamps of a batch are stored with Release after all its slots are written, and the
+// first slot's stamp is stored last. Readers load the stamps and then fence with Acquire.
 unsafe impl<S: Stamps> Publication for Stamped<S> {
     const PRODUCERS: Producers = Producers::Multi;
     const MULTI_PRODUCER: bool = true;
@@ -286,10 +286,9 @@ mod tests {
         assert!(!backs_off(&claimant));
     }
 
-    /// disruptor-rs executes two locked instructions per event if there are several producers.
+    /// The crate disruptor-rs executes two locked instructions per event if there are several producers.
     ///
-    /// This test checks that this crate doesn't have that defect: a claim must use one read-modify-write, and
-    /// a publication must use none.
+    /// This test checks that our claim uses only one read-modify-write, and that our publication uses none.
     #[test]
     fn a_claim_takes_one_read_modify_write_and_a_publication_none() {
         // The source of a method's body.
@@ -303,7 +302,7 @@ mod tests {
             words.iter().map(|word| body(text, method).matches(word).count()).sum::<usize>()
         };
         let (claims, stamps) = (include_str!("multi.rs"), include_str!("stamps.rs"));
-        // `try_claim` has one per pass of its loop.
+        // `try_claim` has one read-modify-write per iteration of its loop.
         assert_eq!(["claim", "try_claim", "commit"].map(|method| locked(claims, method)), [1, 1, 0]);
         assert_eq!(["publish", "mark", "mark_many"].map(|method| locked(stamps, method)), [0; 3]);
     }

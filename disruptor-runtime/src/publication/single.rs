@@ -32,7 +32,7 @@ pub struct Single {
     /// producer accesses this cache line, so a comparison costs no more than with a private copy. If another
     /// thread closes the stream, the very next claim sees the close.
     limit: CachePadded<AtomicI64>,
-    /// Everything below this was claimed at once, to be published in parts.
+    /// The end of the range that the producer has claimed in advance, to publish it in parts.
     ahead: CachePadded<AtomicI64>,
 }
 
@@ -102,7 +102,7 @@ unsafe impl Publication for Single {
     #[inline(always)]
     fn claim_ahead(&self, claimant: &mut Claimant, count: usize) -> Result<Sequence, Refused> {
         let claim = self.try_claim(claimant, count)?;
-        // Relaxed: a stage that parks polls it repeatedly.
+        // Relaxed: a stage that parks polls this word repeatedly.
         self.ahead.store(claim + count as i64, Ordering::Relaxed);
         Ok(claim)
     }
@@ -170,9 +170,9 @@ unsafe impl Publication for Single {
     fn halt(&self) {
         Self::close(self);
         // A producer that is publishing right now overwrites this flag, either once or once for each part
-        // that it has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by only one batch,
-        // because the stages also check the pipeline's state before they idle, and before they handle the
-        // rest of a batch.
+        // that it has claimed ahead (`producer/each.rs`). Each overwrite delays the halt by only one batch.
+        // This is because stages also check the pipeline's state, both before they wait and before they
+        // handle the rest of a batch.
         self.cursor.fetch_or(HALT, Ordering::Release);
     }
 

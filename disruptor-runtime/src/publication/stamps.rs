@@ -20,7 +20,7 @@ use crate::prefetch::{LINE, prefetch};
 use crate::progress::{self, HALT, HOLES};
 use crate::sync::{AtomicU32, Ordering, fence};
 
-/// Longest run that one stamp can record. Readers scan again for longer batches.
+/// The maximum number of following slots that one stamp can cover. Readers scan again for longer batches.
 const MAX_LATER: i64 = (1 << 10) - 1;
 /// Distance between two stamps of a batch.
 const STAMP_DISTANCE: i64 = 1 << 4;
@@ -28,8 +28,8 @@ const STAMP_DISTANCE: i64 = 1 << 4;
 /// from the next stamp, whether it is at the beginning or in the middle of a batch.
 const MAX_EARLIER: i64 = (1 << 5) - 1;
 const EARLIER_SHIFT: u32 = 10;
-/// Prefetch distance, in stamps. Every stamp of a batch but the first prefetches the line this far ahead.
-/// Single events gain nothing from prefetching.
+/// Prefetch distance, in stamps. When a producer stores a batch's stamps, it prefetches the cache line this
+/// far ahead of each stamp except the first. Single events gain nothing from prefetching.
 const PREFETCH_DISTANCE: usize = 8 * LINE / size_of::<u32>();
 /// The slot was claimed, but its producer aborted the claim.
 const HOLE: u32 = 1 << 15;
@@ -139,8 +139,8 @@ impl<'a> Published<'a> {
     /// True if every slot of the batch that ends with `last` must be stamped.
     #[inline(always)]
     fn stamps_all(self, last: Sequence) -> bool {
-        // This is true for two laps in a row, because a batch that ends in the second lap may have begun in
-        // the first.
+        // Every slot is stamped in two consecutive laps, because a batch that ends in the second lap may have
+        // begun in the first.
         !self.plain_stamp(last) & ((FULL_LAP_EVERY - 2) << LAP_SHIFT) == 0
     }
 
@@ -190,8 +190,8 @@ impl<'a> Published<'a> {
         claims: Range<Sequence>,
         restore: &mut dyn FnMut(Sequence),
     ) -> Option<Sequence> {
-        // This also includes stamps of an incomplete batch, because they would become valid once the slot is
-        // claimed again.
+        // The search includes the stamps of an incomplete batch, because they would become valid once the
+        // slot is claimed again.
         let last = claims.clone().rev().find(|sequence| self.stamp(*sequence).1);
         let settled = last.map_or(claims.start, |last| last + 1);
         let published =
@@ -317,7 +317,7 @@ impl<'a> Published<'a> {
     fn batch_end_around(self, next: Sequence) -> Option<Sequence> {
         let (before, made_for_it) = self.stamp(next - 1);
         if made_for_it && i64::from(before) & MAX_LATER == 0 {
-            // The slot before is the last one of its batch.
+            // The previous slot is the last slot of its batch.
             return None;
         }
         for ahead in 1..STAMP_DISTANCE {
@@ -354,7 +354,8 @@ mod tests {
         published.publish(0, 5);
         assert_eq!([0, 1, 4, 5].map(|next| published.poll(next, next + 8)), [5; 4]);
         assert_eq!((published.poll(0, 2), published.poll(3, 4)), (5, 5));
-        // This one wraps around the end of the ring, over the stamps of the last lap.
+        // This batch wraps around the end of the ring, onto slots that still have stamps from the previous
+        // lap.
         published.publish(5, 6);
         assert_eq!([5, 7, 8, 10, 11].map(|next| published.poll(next, next + 8)), [11; 5]);
         published.publish(11, 1);
@@ -388,7 +389,7 @@ mod tests {
         published.publish(4, 3);
         assert_eq!((published.poll(0, 8), published.poll(5, 13)), (7 | HOLES, 7));
         assert_eq!([1, 2, 3, 4].map(|sequence| published.is_hole(sequence)), [false, true, true, false]);
-        // In the middle of this batch, the stamps of the hole remain.
+        // The slots in the middle of this batch still have the stamps of the earlier hole.
         published.publish(7, 7);
         assert_eq!((published.poll(7, 14), published.poll(10, 14)), (14, 14));
         assert!(!(7..14).any(|sequence| published.is_hole(sequence)));

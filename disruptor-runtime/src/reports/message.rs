@@ -85,7 +85,7 @@ impl Message {
         self.with_subscriber(|| self.emit());
     }
 
-    /// Reports that later messages were lost, whatever pipeline they came from.
+    /// Reports that later messages were lost, regardless of which pipeline they came from.
     pub(super) fn deliver_loss(&self, lost: u64) {
         self.with_subscriber(|| {
             tracing::warn!(target: "disruptor_pipeline", lost, "reports lost, since the subscriber was slow");

@@ -26,8 +26,8 @@ impl WaiterId {
 pub(super) struct Wakers(BTreeMap<WaiterId, Waker>);
 
 impl Wakers {
-    /// Calls all wakers. A waker is foreign code, so no lock is held while it runs. If one waker panics, the
-    /// others are still called, and the thread that advanced the word isn't affected.
+    /// Calls all wakers. A waker is arbitrary user code, so no lock is held while it runs. If one waker
+    /// panics, the others are still called, and the thread that advanced the word isn't affected.
     pub(super) fn wake(self) {
         for waker in self.0.into_values() {
             quietly(|| waker.wake());
@@ -43,7 +43,7 @@ impl Signal<'_> {
     /// The next [`notify`](Self::notify) calls the waker once and removes it.
     #[cold]
     pub(crate) fn register(self, waiter: WaiterId, waker: &Waker, ready: impl Fn() -> bool) -> bool {
-        // Cloning and dropping a waker runs foreign code, too: do both without the lock.
+        // Cloning and dropping a waker also runs user code, so do both without holding the lock.
         let waker = waker.clone();
         let mut wakers = lock(&self.parking.wakers);
         let before = wakers.0.insert(waiter, waker);

@@ -1,14 +1,15 @@
-//! Short delays ("rests") that let events accumulate, when that speeds up a dense stream.
+//! Short pauses that let events accumulate, if that speeds up a dense stream. The code calls such a pause a
+//! `rest`.
 //!
 //! If a stage polls after every few events, each poll takes the cache lines of the polled word and of the
 //! slots away from the writing thread. Both threads then run in lockstep, and each event costs a cache line
 //! transfer between cores. If the stage pauses briefly, the writer keeps those cache lines during the pause,
 //! and they are transferred only once for hundreds of events.
 //!
-//! When cache line transfers are not the bottleneck, a rest only adds latency. A stage can't see what limits
-//! the other threads, so it runs a trial. In a trial, the stage handles a few batches without rests and a few
-//! with rests, and compares the throughput. The stage keeps resting as long as rests make the stream at least
-//! 1.5 times as fast.
+//! When cache line transfers are not the bottleneck, a pause only adds latency. A stage can't see what limits
+//! the other threads, so it runs a trial. In a trial, the stage handles a few batches without pauses and a
+//! few with pauses, and compares the throughput. The stage keeps pausing as long as the pauses make the
+//! stream at least 1.5 times as fast.
 //!
 //! When threads share a core, events accumulate while the other threads run. The stage then finds a large
 //! batch, followed by smaller and smaller batches. Each poll takes the cache line from the writer, but finds
@@ -23,18 +24,18 @@ use crate::prefetch::LINE;
 use crate::sync::{Stopwatch, spin_for, thread};
 use crate::wait::Wait;
 
-/// What a stage polls, and the event rate above which rests may help.
+/// What a stage polls, and the event rate above which pauses may help.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source {
-    /// The minimum batch size that counts. Smaller batches mean that the events aren't arriving as a
-    /// continuous stream.
+    /// The smallest batch that is followed by a pause. Smaller batches mean that the events aren't arriving
+    /// as a continuous stream.
     least: i64,
-    /// If true, a batch counts only if the stage found it on its first poll.
+    /// If true, the stage pauses only after a batch that it found on its first poll.
     at_once: bool,
-    /// The minimum rate for rests, in events per second. At lower rates, cache line transfers aren't a
-    /// bottleneck.
+    /// The minimum rate at which the stage tries pausing, in events per second. At lower rates, cache line
+    /// transfers aren't a bottleneck.
     dense: f64,
-    /// How much faster rests must make the stream.
+    /// The minimum speed-up that pauses must achieve.
     gain: f64,
 }
 
@@ -50,7 +51,8 @@ impl Source {
     /// reaches only 2 to 10 M events/s, even if only one producer is active.
     const STAMPS: Self = Self { least: 1, at_once: false, dense: 1e6, gain: 1.5 };
 
-    /// Returns the source of a stage with events of this type, which polls stamps or a word.
+    /// Returns the `Source` for a stage with events of this type. The stage polls either stamps or a progress
+    /// word.
     #[inline(always)]
     pub(crate) const fn of<E>(polls_stamps: bool) -> Self {
         match (polls_stamps, size_of::<E>() >= LINE / 2) {
@@ -63,7 +65,7 @@ impl Source {
 
 /// With batches of this size or larger, the stage and the writer don't run in lockstep.
 const LARGE_BATCH: i64 = 512;
-/// The length of a rest. This was the best of the measured values from 0.4 to 12 µs
+/// The length of a pause. This was the best of the measured values from 0.4 to 12 µs
 /// (docs/operating/tuning.md).
 const REST: Duration = Duration::from_micros(2);
 /// The number of small batches in one measurement period, called a turn. The stage reads the clock at the end
@@ -78,7 +80,7 @@ enum Then {
     Rest,
 }
 
-/// Decides whether a stage rests.
+/// Decides whether a stage pauses after a small batch.
 #[derive(Debug)]
 pub(crate) struct AdaptivePause {
     enabled: bool,
@@ -94,14 +96,14 @@ pub(crate) struct AdaptivePause {
 }
 
 impl Source {
-    /// Returns the same source with a different minimum speed-up for rests.
+    /// Returns the same source with a different minimum speed-up for pauses.
     pub(crate) const fn with_gain(self, gain: f64) -> Self {
         Self { gain, ..self }
     }
 }
 
 impl AdaptivePause {
-    /// Creates the state for a stage, taking into account whether its wait strategy allows rests.
+    /// Creates the state for a stage, taking into account whether its wait strategy allows pauses.
     pub(crate) fn new(wait: &impl Wait, source: Source) -> Self {
         let (enabled, gives_way) = (wait.gathers(), wait.gathers() && wait.gives_way());
         let (trials, lap) = (Trials::new(source), Stopwatch::NONE);
@@ -109,7 +111,7 @@ impl AdaptivePause {
     }
 
     /// Call this after a batch that left no events waiting. `at_once` is true if the stage's first poll found
-    /// the batch. Rests after a small batch, if rests have proved useful.
+    /// the batch. Pauses after a small batch, if pauses have proved useful.
     // `source` is a parameter rather than a field, so that the compiler sees a constant and doesn't have to
     // load it.
     #[inline(always)]
@@ -168,7 +170,7 @@ impl AdaptivePause {
     }
 }
 
-/// Compares turns with and without rests.
+/// Compares the throughput of measurement periods ("turns") with and without pauses.
 #[derive(Debug)]
 struct Trials {
     /// Trials run only if the stream has more than this many events per second.
@@ -179,21 +181,21 @@ struct Trials {
     /// The time since the last trial, and the interval between that trial and the next.
     elapsed: Duration,
     interval: Duration,
-    /// The finished turns of the current trial, and the number of pairs in which the turn with rests was
-    /// faster.
+    /// The number of finished turns in the current trial, and the number of pairs of turns in which pausing
+    /// was faster.
     turns: Option<u32>,
     faster: u32,
-    /// Events per second in the last turn without rests.
+    /// Events per second in the last turn without pauses.
     without: f64,
 }
 
 impl Trials {
-    /// A trial has three pairs of turns. Each pair has one turn without rests and one turn with rests. Two of
-    /// the three pairs decide the result, because the thread may be preempted during one pair.
+    /// A trial has three pairs of turns. Each pair has one turn without pauses and one turn with pauses. The
+    /// majority of the three pairs decides the result, because the thread may be preempted during one pair.
     const TURNS: u32 = 6;
     const PAIRS_TO_WIN: u32 = 2;
-    /// The intervals between trials. The first constant applies while rests pay off. The other two are the
-    /// initial and the maximum interval while rests don't pay off.
+    /// The intervals between trials. The first constant applies while pauses pay off. The other two are the
+    /// initial and the maximum interval while pauses don't pay off.
     const INTERVAL_WHILE_RESTING: Duration = Duration::from_millis(10);
     const MIN_INTERVAL: Duration = Duration::from_millis(1);
     const MAX_INTERVAL: Duration = Duration::from_secs(1);
@@ -213,7 +215,8 @@ impl Trials {
         }
     }
 
-    /// Records a turn of `events` events that took `time`. Returns true if the next turn has rests.
+    /// Records a turn of `events` events that took `time`. Returns true if the stage should pause during the
+    /// next turn.
     fn turn(&mut self, events: f64, time: Duration) -> bool {
         let rate = events / time.as_secs_f64();
         if rate <= self.dense {
@@ -275,8 +278,8 @@ mod tests {
 
     const EVENTS: f64 = 320.0;
 
-    /// Simulates turns for the duration `long`. The two rates apply to turns without and with rests, in
-    /// millions of events per second. Returns the fraction of the time that was spent in turns with rests.
+    /// Simulates turns for the duration `long`. The two rates apply to turns without and with pauses, in
+    /// millions of events per second. Returns the fraction of the time that was spent in turns with pauses.
     fn part_with_rests(trials: &mut Trials, without: f64, with: f64, long: Duration) -> f64 {
         let (mut rests, mut time, mut rested) = (false, Duration::ZERO, Duration::ZERO);
         while time < long {
@@ -334,7 +337,7 @@ mod tests {
         let turn = Duration::from_micros(100);
         assert!(trials.turn(turn.as_secs_f64() * 200e6, turn));
         assert!(!trials.turn(turn.as_secs_f64() * 10e6, turn));
-        // Then it is dense again, and rests help.
+        // The stream becomes dense again, and pauses help.
         assert!(part_with_rests(&mut trials, 40.0, 200.0, Duration::from_millis(1)) > 0.8);
     }
 
@@ -370,7 +373,7 @@ mod tests {
     fn trials_reject_rests_for_a_source_in_bursts() {
         let mut trials = Trials::new(Source::WORD);
         let mut rested = 0;
-        // Every third turn has a lull, with and without rests.
+        // In every third turn the stream is briefly idle, whether or not the stage pauses.
         for turn in 0..30_000 {
             let time = Duration::from_secs_f64(EVENTS / 200e6);
             let lull = Duration::from_micros(if turn % 3 == 0 { 400 } else { 0 });
@@ -413,7 +416,7 @@ mod tests {
         assert_eq!(pause.small, 0);
     }
 
-    /// Returns what follows a small batch after batches of these sizes.
+    /// Returns what the stage does after a small batch that follows batches of these sizes.
     fn next_step(wait: &impl Wait, sizes: &[i64]) -> Then {
         let mut pause = AdaptivePause::new(wait, Source::WORD);
         for &size in sizes {

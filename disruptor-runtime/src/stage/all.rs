@@ -9,9 +9,9 @@ use crate::failure::BoxError;
 ///
 /// If one handler returns an error, the stage's `on_error` policy decides what happens. The handlers after
 /// the failed one don't see the event, unless a retry redelivers it. Part of a batch is released only if all
-/// handlers release it after the same event. Every handler is asked, even if an earlier one has declined. If
-/// any handler withholds an event, downstream stages don't see that event. The other handlers still see it,
-/// because they belong to the same stage.
+/// handlers release it after the same event. Every handler's `releases` is called, even if an earlier handler
+/// has returned false. If any handler withholds an event, downstream stages don't see that event. The other
+/// handlers still see it, because they belong to the same stage.
 ///
 /// In a declaration, `a + b` puts two stages on one thread. Stage `b` sees a batch when `a` has finished it,
 /// and each stage has its own position in the topology and its own `on_error`. In contrast, `All` combines
@@ -56,13 +56,13 @@ macro_rules! all {
 
             #[inline]
             fn releases(&mut self) -> bool {
-                // `&` and not `&&`: each handler is asked.
+                // Uses `&` instead of `&&`, so that every handler is called.
                 true $(& self.0.$field.releases())*
             }
 
             #[inline]
             fn withholds(&mut self) -> bool {
-                // `|` and not `||`: each handler is asked.
+                // Uses `|` instead of `||`, so that every handler is called.
                 false $(| self.0.$field.withholds())*
             }
 

@@ -69,7 +69,7 @@ pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
     }
 
     /// Handles `events`, the first of which has the sequence `first`. `closes` is true if the batch ends with
-    /// them. Keeps the current sequence in `at`, in case the handler panics.
+    /// them. Keeps the current sequence in `at`, so that the caller can report it if the handler panics.
     ///
     /// Returns early after the first event that is released or withheld, even if more `events` remain. `at`
     /// is then the sequence after that event, and no reference to any event below `at` remains.

@@ -17,7 +17,7 @@ use crate::memory::{Memory, StageWords};
 use crate::progress::{self, HOLES};
 use crate::publication::Publication;
 
-/// A stage's position, and what it knows of gaps.
+/// A stage's position, and its state for tracking gaps.
 #[derive(Default)]
 pub(crate) struct Place {
     /// All events below this sequence are handled.
@@ -45,9 +45,9 @@ impl Place {
 
     /// Like `new`, for the start of a stage's thread.
     ///
-    /// If the stage previously ran in another process, what it knew about gaps is lost. There may then be
-    /// gaps among the next events. There may also be stale marks, from the previous lap or from a batch that
-    /// the stage never finished.
+    /// If the stage previously ran in another process, its record of gaps is lost. There may then be gaps
+    /// among the next events. There may also be stale marks, from the previous lap or from a batch that the
+    /// stage never finished.
     pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
         if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
@@ -57,7 +57,7 @@ impl Place {
         place
     }
 
-    /// Records that there may be gaps among the next events, according to `word`.
+    /// Checks the flags of `word`, and records whether the next events may contain gaps.
     ///
     /// A `first` stage sees the producers' gaps itself. It announces them to downstream stages for one lap of
     /// the ring after the last gap. One lap is enough, because no later event can be published until every
@@ -84,21 +84,21 @@ impl Place {
 
     /// Returns [`HOLES`] if downstream stages must check for gaps below this stage's progress. That is the
     /// case if this stage had to check for gaps itself (`gaps`), or if it has recently seen or created a gap.
-    /// `may` is true for the stages that can see a gap first or create one.
+    /// `may` is true for stages that can create a gap, or can be the first to see one.
     #[inline(always)]
     pub(crate) fn gap_flag(&self, gaps: bool, may: bool) -> i64 {
         if gaps || may && self.next < self.gap_free_from { HOLES } else { 0 }
     }
 
-    /// Returns the flag for the stage's last word: [`HOLES`] if there was ever a gap.
+    /// Returns the flag for the stage's final progress word: [`HOLES`] if there was ever a gap.
     pub(crate) fn gap_flag_at_end(&self) -> i64 {
         self.gap_flag(self.gaps, true)
     }
 
     /// Hides these events, which the stage has just handled, from downstream stages.
     fn withhold(&mut self, marks: &Marks, events: Range<Sequence>) {
-        // Until that sequence, the bit of a withheld event may still be set, and could be mistaken for the
-        // bit of a later event in the same slot.
+        // Until the stage reaches this sequence, the bit of a withheld event may still be set, and could be
+        // mistaken for the bit of a later event in the same slot.
         self.gap_free_from = self.gap_free_from.max(events.end + marks.span());
         self.withheld += (events.end - events.start) as usize;
         marks.set(events, true);
@@ -184,7 +184,7 @@ where
             span(memory, &mut stage.apply, place, next..extent.end, (true, false), at.word, &mut released)
         };
         if let Err(failed) = handled {
-            // Moved here, so that it doesn't have to be in memory before this point.
+            // Rebinding the closure here lets the compiler avoid storing it in memory before this point.
             let mut released = released;
             batch_with_gaps(memory, stage, place, extent, at, Some(failed), &mut released)?;
         }
@@ -218,7 +218,7 @@ where
 {
     let words = memory.stage(at.word);
     let (mut recovery, mut size) = (Recovery::new(), 0);
-    // A batch that failed was counted when it began.
+    // A batch that is resumed after an error was already counted when it began.
     let counts = failed.is_none();
     loop {
         let mut from = None;
@@ -320,7 +320,7 @@ unsafe fn span<M: Memory, A: Apply<M::Event>>(
     }
 }
 
-/// Handles the events in this range that are meant for the stage. The last of them closes the batch.
+/// Handles the events in this range that are meant for the stage. The last of these events ends the batch.
 ///
 /// # Safety
 /// The stage may touch these events.

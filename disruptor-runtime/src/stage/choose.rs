@@ -23,7 +23,7 @@ pub struct Pointer<E, H, const N: usize, const STAGES: usize>(Other<E, H, N, STA
 /// the error here.
 pub struct Other<E, H, const N: usize, const STAGES: usize>(Cell<Option<(Ring<E, N, STAGES>, H)>>);
 
-/// Takes the value that a stage is given as its handler. A call to `disruptor_by_ref` or `disruptor_by_mut`
+/// Wraps the value that was passed as a stage's handler. A call to `disruptor_by_ref` or `disruptor_by_mut`
 /// must follow.
 pub fn handler<E, H, const N: usize, const STAGES: usize>(
     ring: Ring<E, N, STAGES>,

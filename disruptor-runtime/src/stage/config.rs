@@ -171,7 +171,7 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     /// How it waits.
     type Wait: Wait;
 
-    /// Its type when it is fused to the stage before it.
+    /// The stage's type when it is fused to the previous stage.
     type Fused<F: Waiters, T: Tail<M>>: Tail<M>;
 
     /// Adds the stage whose progress words begin at `word`. It waits for `B`, and `F` lists the wait
@@ -188,7 +188,7 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
     where
         Self: 'a;
 
-    /// Like `launch`, for a stage that `tail` follows on its thread.
+    /// Like `launch`, but also runs the fused stages in `tail` after this stage, on the same thread.
     ///
     /// # Safety
     /// The same as for [`launch`](Self::launch).
@@ -216,7 +216,7 @@ pub unsafe trait StageConfig<M: Memory>: Sized {
         Self: 'a;
 }
 
-// SAFETY: each method passes what it is given to the plan.
+// SAFETY: each method forwards its arguments unchanged to the plan.
 unsafe impl<M, A, W, X> StageConfig<M> for Stage<A, W, X>
 where
     M: Memory,
@@ -267,8 +267,8 @@ where
         plan.places().add(word, Role::Fused, self.options.sees_withheld);
         let slot = Slot::new();
         let taken = slot.clone();
-        // SAFETY: the caller guarantees that what the stage waits for has passed an event before `Fused` gets
-        // it.
+        // SAFETY: the caller guarantees that all of the stage's upstreams have handled an event before
+        // `Fused` receives it.
         (Box::new(move || taken.take()), unsafe { Fused::new(plan.at(word), self, slot, tail) })
     }
 }

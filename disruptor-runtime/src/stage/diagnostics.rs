@@ -1,4 +1,4 @@
-//! Checks of the types in a declaration, with errors that say how to fix them, reported once.
+//! Type checks for a declaration. Each failed check produces a single compiler error that explains the fix.
 //!
 //! A check returns its input as the type `Out`. If the check fails, `Out` stays unknown, so the compiler
 //! reports no follow-on errors. This needs a second impl that applies to no type, because the compiler would
@@ -152,8 +152,8 @@ check! {
 }
 
 check! {
-    /// The type that an argument list gives for a field, which must be exactly the field's. Passes the
-    /// projection on.
+    /// Checks that the type in an argument list is exactly the field's type, and returns the projection
+    /// unchanged.
     #[diagnostic::on_unimplemented(
         message = "the list says `{Self}`, and the field's type is `{Field}`",
         label = "this field is a `{Field}`",
@@ -195,7 +195,7 @@ check! {
 }
 
 check! {
-    /// The key of workers that write.
+    /// A shard key that is valid if the workers write to events.
     #[diagnostic::on_unimplemented(
         message = "`{Self}` cannot be the key of workers that write",
         label = "not a plain value",
@@ -206,7 +206,7 @@ check! {
 }
 
 check! {
-    /// The key of workers that read.
+    /// A shard key that is valid if the workers only read events.
     #[diagnostic::on_unimplemented(
         message = "`{Self}` cannot be the key of a shard",
         label = "not `Hash`, or not `Sync`",
@@ -215,7 +215,7 @@ check! {
     HashedKey<>: SyncHash
 }
 
-/// The same type. A type that coerces to it doesn't count.
+/// Implemented only for `T` itself, and not for types that coerce to `T`.
 pub trait Is<T> {}
 impl<T> Is<T> for T {}
 
@@ -250,7 +250,7 @@ check! {
 }
 
 check! {
-    /// The return value of such a function.
+    /// The return value of a `start`, `stop` or `timeout` hook.
     #[diagnostic::on_unimplemented(
         message = "`start`, `stop` and `timeout` return nothing, and this returns `{Self}`",
         label = "this returns `{Self}`",
@@ -259,7 +259,7 @@ check! {
     HookReturns<>: NoValue
 }
 
-/// What a hook may return: nothing, or never.
+/// The types that a hook may return: `()` or `!`.
 pub trait NoValue {}
 impl NoValue for () {}
 impl NoValue for <fn() -> ! as Returns>::Value {}
@@ -321,7 +321,8 @@ pub fn initial<E: Initial, const N: usize, const STAGES: usize>(_: Ring<E, N, ST
     E::default()
 }
 
-/// A method that every known type has. Calling it makes the compiler report an unknown type at the call site.
+/// Provides a method on every type. If the compiler can't infer the receiver's type, it reports that error at
+/// the call site.
 pub trait Known: Sized {
     /// Returns the value.
     #[must_use]
@@ -332,7 +333,7 @@ pub trait Known: Sized {
 
 impl<E> Known for E {}
 
-/// Checks the number of slots in a ring, and reports a wrong one where it is declared.
+/// Checks the number of slots in a ring, and reports an invalid number at the declaration.
 #[track_caller]
 pub const fn slots(slots: usize) -> usize {
     assert!(slots.is_power_of_two(), "the ring must be a power of two: 1024, 4096, 1 << 16 …");

@@ -33,7 +33,7 @@ impl<E> HandlerMut<E> for Elsewhere {
     }
 }
 
-/// The function that returns it is never called.
+/// A handler function that returns `Elsewhere` is never called.
 impl Outcome for Elsewhere {
     fn into_result(self) -> Result<Release, BoxError> {
         Ok(Release::AtEnd)

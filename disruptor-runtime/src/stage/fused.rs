@@ -13,13 +13,13 @@ use crate::stage::launch::Slot;
 use crate::sync::Ordering;
 use crate::wait::Waiters;
 
-/// The stages that follow another one on its thread.
+/// The list of fused stages that run after a given stage, on the same thread.
 ///
 /// # Safety
 /// [`follow`](Self::follow) may access only the events that it is given, and only the parts of those events
 /// that the fused stages declare.
 pub unsafe trait Tail<M>: Send {
-    /// True if any of the handlers is told where batches end.
+    /// True if any of the handlers is notified of the end of each batch.
     const ATOMIC_BATCHES: bool;
 
     /// Called before the first event.
@@ -39,7 +39,7 @@ pub unsafe trait Tail<M>: Send {
     /// Called after the last event.
     fn end(&mut self, memory: &M, halted: bool);
 
-    /// Puts the handlers where they are collected.
+    /// Stores the handlers in the slots from which a join collects them.
     fn give_back(self);
 
     /// Appends the progress words of the stages to `words`.
@@ -81,7 +81,7 @@ pub struct Fused<A, W, X, H, F, T> {
 }
 
 impl<A, W, X, H, F, T> Fused<A, W, X, H, F, T> {
-    /// Creates a fused stage that `tail` follows.
+    /// Creates a fused stage. The stages in `tail` run after it, on the same thread.
     ///
     /// # Safety
     /// Every upstream of this stage must have passed an event by the time the previous stage on the thread
@@ -118,7 +118,7 @@ where
     const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES || T::ATOMIC_BATCHES;
 
     unsafe fn start(&mut self, memory: &M) {
-        // Relaxed: the thread that started this one has stored it.
+        // Relaxed: the parent thread stored this word before it started this thread.
         let first = memory.stage(self.at.word).word.load(Ordering::Relaxed);
         let before = std::mem::take(&mut self.stage.options.before);
         self.place = Place::begin(memory, progress::count(first), before);
@@ -147,7 +147,7 @@ where
             let handled = catch_unwind(AssertUnwindSafe(|| {
                 let extent = Extent { end: to, backlog: 0 };
                 // SAFETY: the previous stage has passed everything below `to`, and this stage's own word
-                // still says `place.next`.
+                // still holds `place.next`.
                 unsafe {
                     let mut advance = advancing::<M, F, T>(memory, words, tail, may_withhold);
                     if gaps {

@@ -24,8 +24,8 @@ pub trait Handler<E> {
     /// Called once, before the first event.
     fn on_start(&mut self) {}
 
-    /// Called before each batch, with its number of events, and with the number of further events that are
-    /// known to be available. It is called again when a retry rewinds the batch.
+    /// Called before each batch. The arguments are the size of the batch and the number of additional events
+    /// that are known to be available. This method is called again when a retry rewinds the batch.
     fn on_batch_start(&mut self, size: usize, backlog: usize) {
         let _ = (size, backlog);
     }
@@ -60,7 +60,7 @@ pub trait Handler<E> {
     /// Called once, after the last event, and also after a failure.
     fn on_stop(&mut self) {}
 
-    /// Handles an event, and asks whether it is released and whether it is withheld.
+    /// Handles an event, and returns whether the handler releases or withholds it.
     #[doc(hidden)]
     #[inline(always)]
     fn handle(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> Result<Verdict, BoxError> {
@@ -114,8 +114,8 @@ pub trait HandlerMut<E> {
     /// Called once, before the first event.
     fn on_start(&mut self) {}
 
-    /// Called before each batch, with its number of events, and with the number of further events that are
-    /// known to be available. It is called again when a retry rewinds the batch.
+    /// Called before each batch. The arguments are the size of the batch and the number of additional events
+    /// that are known to be available. This method is called again when a retry rewinds the batch.
     fn on_batch_start(&mut self, size: usize, backlog: usize) {
         let _ = (size, backlog);
     }

@@ -23,11 +23,11 @@ pub trait HandlerSlot {
     /// Returns the handler.
     fn handler(&mut self) -> &mut Self::Handler;
 
-    /// Returns what the user gets back, and drops the rest.
+    /// Returns the value that the user gets when the pipeline ends, and drops everything else.
     fn give_back(self) -> Self::Back;
 }
 
-/// A handler that the declaration contains.
+/// A handler that was passed directly in the declaration.
 #[derive(Clone)]
 pub struct Ready<H>(H);
 
@@ -66,7 +66,7 @@ pub fn made<H, F>(factory: F) -> Lazy<F, H> {
     Lazy { factory: Some(factory), made: None }
 }
 
-/// Clones only the factory, for another worker: a handler that already exists stays where it is.
+/// Clones only the factory, for use by another worker. A handler that has already been created isn't cloned.
 impl<F: Clone, H> Clone for Lazy<F, H> {
     fn clone(&self) -> Self {
         Self { factory: self.factory.clone(), made: None }

@@ -30,7 +30,7 @@ pub struct Launch<'a, M: 'a, S: 'a> {
 /// Collects the handlers once every thread has ended.
 pub type Collect<'a, H> = Box<dyn FnOnce() -> H + Send + 'a>;
 
-/// Runs a thread's stages if the argument is true, and returns their handlers either way.
+/// Runs a thread's stages if the argument is true, and returns their handlers even if the stages didn't run.
 type Work<'a> = Box<dyn FnOnce(bool) + Send + 'a>;
 
 /// One thread to start.
@@ -48,7 +48,7 @@ pub(crate) struct Task<'a> {
 }
 
 impl Task<'static> {
-    /// Lets the handlers on this thread ask for their [`Checkpoint`].
+    /// Lets the handlers on this thread query their [`Checkpoint`].
     pub(crate) fn with_checkpoint(self) -> Self {
         let (memory, words, work) = (Arc::downgrade(&self.memory), self.words.clone(), self.work);
         let work = Box::new(move |runs| {
@@ -74,7 +74,7 @@ pub fn collected_beside<'a, H, L>(
     (Box::new(collect), pollers)
 }
 
-/// Where a stage's thread leaves its handler when it ends.
+/// Holds a stage's handler after the stage's thread has ended.
 pub(crate) struct Slot<H>(Arc<Mutex<Option<H>>>);
 
 impl<H> Clone for Slot<H> {
@@ -112,7 +112,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         Self { memory, stages: PhantomData, tasks: Vec::new(), places: Cell::new(places) }
     }
 
-    /// Adds the poller with this word. Returns true if this process has it.
+    /// Adds the poller with this word. Returns true if this process owns the poller.
     pub(crate) fn polls(&self, word: usize, role: Role) -> bool {
         let mut places = self.places.take();
         places.add(word, role, false);
@@ -135,8 +135,8 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         Arc::clone(&self.memory)
     }
 
-    /// Adds a stage that waits for `barrier`, and that `tail` follows on its thread. `F` lists the wait
-    /// strategies of its waiters.
+    /// Adds a stage that waits for `barrier`. The fused stages in `tail` run after it, on the same thread.
+    /// `F` lists the wait strategies of its waiters.
     ///
     /// # Safety
     /// The requirements of the stage's loop apply. Only one stage may use `word`, and `barrier` may let a
@@ -203,7 +203,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     }
 
     /// Adds the thread of the stages with these words. `options` and `wait` belong to the first stage.
-    // Separate from `stage`, so that it is not compiled for each stage's types.
+    // This is a separate function from `stage`, so that it isn't monomorphized for every stage.
     fn add(&mut self, words: Vec<usize>, options: Options, wait: String, work: Work<'a>) {
         self.tasks.push(Task::new(Arc::clone(&self.memory) as _, words, options, wait, work));
     }
@@ -227,7 +227,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
 
 /// Decides where each thread runs, and fails if a required setting isn't available. Adds a warning for each
 /// optional part of `settings` that is unavailable. Omits the tasks whose words are in `elsewhere`.
-// What follows doesn't depend on a pipeline's types, so it is compiled once.
+// The functions below aren't generic over a pipeline's types, so they are compiled only once.
 fn place<'a>(
     memory: &dyn AnyMemory,
     mut tasks: Vec<Task<'a>>,
@@ -367,7 +367,7 @@ impl<'a> Task<'a> {
         }
     }
 
-    /// Describes what the thread will run, before it is placed.
+    /// Describes what the thread will run, before its affinity and priority are applied.
     pub(crate) fn plan(&self, stage_list: &StageList, ring: usize) -> ThreadPlan {
         ThreadPlan {
             stages: self.words.iter().map(|word| stage_list.label(*word)).collect(),
@@ -382,7 +382,7 @@ impl<'a> Task<'a> {
 }
 
 impl RunPlan {
-    /// Describes what will run, before the threads are placed.
+    /// Describes the threads and their stages, before affinity and priority are applied.
     pub(crate) fn new(
         memory: &dyn AnyMemory,
         tasks: &[Task<'_>],
@@ -434,7 +434,8 @@ struct Gathering {
 }
 
 impl Start {
-    /// Places the calling thread, and waits for the others. Returns true if the thread may begin.
+    /// Applies the calling thread's affinity and priority, and waits for the other threads. Returns true if
+    /// the thread may begin.
     fn ready(&self, stage: &'static str, thread: usize, placement: &Placement) -> bool {
         let placed = placement.apply();
         let mut state = lock(&self.state);
@@ -451,8 +452,8 @@ impl Start {
         }
     }
 
-    /// Waits until `threads` threads are placed, and returns where they run, in order. If a stage couldn't be
-    /// placed, returns its name, and no thread may begin.
+    /// Waits until `threads` threads have applied their affinity and priority, and returns where each thread
+    /// runs. If that failed for a stage, returns the stage's name, and no thread may begin.
     pub(crate) fn gather(&self, threads: usize) -> Result<Vec<Placed>, &'static str> {
         let mut state = lock(&self.state);
         while state.ready.len() < threads {
@@ -472,7 +473,7 @@ impl Start {
         self.changed.notify_all();
     }
 
-    /// Ends all threads before they begin.
+    /// Makes all threads exit without handling any events.
     pub(crate) fn cancel(&self) {
         lock(&self.state).go = Some(false);
         self.changed.notify_all();

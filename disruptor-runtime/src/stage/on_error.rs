@@ -39,8 +39,8 @@ pub trait OnError {
     /// Decides what happens after this error.
     fn decide(&mut self, fault: &Fault<'_>) -> Decision;
 
-    /// Returns false if the policy never withholds an event. If its type decides that, the compiler removes
-    /// the code for withheld events.
+    /// Returns false if the policy never withholds an event. If the result follows from the policy's type,
+    /// the compiler removes the code for withheld events.
     #[doc(hidden)]
     #[inline(always)]
     fn may_withhold(&self) -> bool {
@@ -206,7 +206,8 @@ pub fn retry<R: IntoRetry<Policy>, Policy>(policy: R) -> Policy {
     policy.into_retry()
 }
 
-/// Returns a closure as a policy. Its parameter type is inferred from here.
+/// Returns a closure as a policy. This function's signature lets the compiler infer the closure's parameter
+/// type.
 pub fn on_error<F: FnMut(&Fault<'_>) -> Decision>(decide: F) -> F {
     decide
 }

@@ -72,12 +72,12 @@ pub enum Filter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     pub(crate) release: Release,
-    /// How many of the last events are withheld.
+    /// The number of events at the end of the slice that are withheld.
     pub(crate) withheld: usize,
 }
 
 impl Verdict {
-    /// Makes the verdict on a single event.
+    /// Creates the `Verdict` for a single event.
     #[inline(always)]
     pub(crate) fn of(releases: bool, withholds: bool) -> Self {
         let release = if releases { Release::Now } else { Release::AtEnd };
@@ -94,10 +94,10 @@ impl Verdict {
     note = "for `Box<dyn Error>` write `Box<dyn Error + Send + Sync>`, as the error goes to another thread"
 )]
 pub trait Outcome {
-    /// Converts it to a result with any error.
+    /// Converts the value to a result with a boxed error.
     fn into_result(self) -> Result<Release, BoxError>;
 
-    /// Converts it to a result with the whole verdict on a single event.
+    /// Converts the value to a result that contains the full `Verdict` for a single event.
     #[doc(hidden)]
     #[inline(always)]
     fn into_verdict(self) -> Result<Verdict, BoxError>
@@ -117,7 +117,7 @@ pub trait Outcome {
         false
     }
 
-    /// Returns true if this says that the stage runs in another process.
+    /// Returns true if this return type indicates that the stage runs in another process.
     #[doc(hidden)]
     fn is_elsewhere() -> bool
     where

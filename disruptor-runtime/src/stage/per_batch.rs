@@ -30,7 +30,7 @@ impl<K: HandlerSlot, C> Bound for Slices<K, C> {
     handler_slot_in!(slot);
 }
 
-// SAFETY: the caller of `slices` guarantees what `call` touches.
+// SAFETY: the caller of `slices` guarantees that `call` accesses only the declared parts of the events.
 unsafe impl<E, K, R, C> Apply<E> for Slices<K, C>
 where
     K: HandlerSlot<Back: Send> + Send,

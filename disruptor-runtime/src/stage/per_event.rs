@@ -38,7 +38,7 @@ where
     ))))
 }
 
-/// Binds a closure, whose parameter types are inferred from here.
+/// Binds a closure. This function's signature lets the compiler infer the closure's parameter types.
 pub fn by_ref_fn<
     Event,
     HandlerType,
@@ -82,7 +82,8 @@ where
     Stage::new(ByRef(Factory::pass(HandlerType::pass(made(factory)))))
 }
 
-/// Binds a closure that is created on the stage's thread, and whose parameter types are inferred from here.
+/// Binds a closure that is created on the stage's thread. This function's signature lets the compiler infer
+/// the closure's parameter types.
 pub fn by_ref_fn_made<
     Event,
     HandlerType,
@@ -223,7 +224,8 @@ impl<K: HandlerSlot, P, C, const COMMITS: bool> Bound for Each<K, P, C, COMMITS>
     handler_slot_in!(slot);
 }
 
-// SAFETY: the caller of `each` guarantees what `project` and `call` touch.
+// SAFETY: the caller of `each` guarantees that `project` and `call` access only the declared parts of the
+// event.
 unsafe impl<E, K, R, P, T, C, const COMMITS: bool> Apply<E> for Each<K, P, C, COMMITS>
 where
     K: HandlerSlot<Back: Send> + Send,

@@ -13,7 +13,7 @@ pub enum Unknown {}
 /// Takes the place of a stage's handler.
 ///
 /// # Panics
-/// Always; only an expansion with a compile error calls it.
+/// Always panics. Only a macro expansion that already has a compile error calls this function.
 pub fn unknown() -> Stage<Unknown> {
     panic!("this declaration has errors")
 }

@@ -4,14 +4,14 @@ use crate::error::SpawnError;
 use crate::notes::Role;
 use crate::stage_list::StageList;
 
-/// What a process wants to run.
+/// The parts of a pipeline that a process has asked to run.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// The names of its stages, or `None` for all that have a handler.
+    /// The names of the stages to run, or `None` to run every stage that has a handler.
     pub stages: Option<Vec<String>>,
-    /// True if it takes the pollers among them.
+    /// True if the process also takes the pollers among the selected stages.
     pub pollers: bool,
-    /// True if it has the producer.
+    /// True if the process runs the producer.
     pub producer: bool,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Places {
     wanted: Wanted,
     /// The progress words of the stages that run in other processes.
     pub(crate) elsewhere: Vec<usize>,
-    /// The progress words of the pollers that this process has.
+    /// The progress words of the pollers that this process owns.
     pub(crate) polled: Vec<usize>,
     /// The role of each progress word, wherever it runs.
     pub(crate) roles: Vec<(usize, Role)>,
@@ -80,7 +80,7 @@ impl Places {
         runs
     }
 
-    /// Returns true if this process has the poller with this word.
+    /// Returns true if this process owns the poller with this word.
     pub(crate) fn polls(&mut self, stage_list: &StageList, word: usize) -> bool {
         let polls = self.wanted.pollers && self.wanted.names(stage_list.name_of(word)) != Some(false);
         if polls {
@@ -89,7 +89,8 @@ impl Places {
         polls
     }
 
-    /// Returns the error for stages that can't run as they are placed. Without a segment, all must run here.
+    /// Returns an error if the stages can't be distributed over processes as requested. Without a segment,
+    /// all stages must run in this process.
     pub(crate) fn check(&self, stage_list: &StageList, has_segment: bool) -> Result<(), SpawnError> {
         if !self.split.is_empty() {
             let stages = self.split.iter().map(|word| stage_list.name_of(*word).to_owned()).collect();

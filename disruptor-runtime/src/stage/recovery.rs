@@ -1,7 +1,7 @@
 //! Recovery after a handler fails on an event: consults the stage's policy, and returns where the batch
 //! continues.
 //!
-//! Nothing here depends on a stage's types, so it is compiled once.
+//! This module isn't generic over a stage's types, so it is compiled only once.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -94,7 +94,7 @@ fn sleep(pause: Duration, memory: &dyn AnyMemory, at: At) -> Result<(), Stopped>
             return Err(Stopped::Halted);
         }
         if memory.leaves(at.word) {
-            // The stage is being removed, and ends with what it has handled.
+            // The stage is being removed, so it ends at its current position.
             return Err(Stopped::Drained);
         }
         match pause.saturating_sub(begun.elapsed()) {

@@ -24,8 +24,8 @@ pub(crate) struct At {
     pub(crate) word: usize,
 }
 
-/// Runs a stage, and the stages fused to it, until its stream ends, it fails, or the pipeline is halted.
-/// Afterwards, their progress words say that they have ended.
+/// Runs a stage, and the stages fused to it, until its stream ends, it fails, or the pipeline is halted. When
+/// this function returns, their progress words have the end flag.
 ///
 /// The stage waits for `barrier`. `F` lists the wait strategies of its waiters.
 ///
@@ -68,13 +68,13 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     if !halted {
         tail.follow(memory, place.next, true);
     }
-    // Reported at this point, because the user's code that follows may take a long time.
+    // Report the end now, because the user's code that follows may take a long time.
     memory.left(at.word);
     stop(memory, &mut stage.apply, &place, at);
     tail.end(memory, halted);
 }
 
-// The functions up to `stop` don't depend on a stage's types, so they are compiled once.
+// The functions from here to `stop` aren't generic over a stage's types, so they are compiled only once.
 
 /// Calls the user's code and catches its panics.
 pub(super) fn caught<T>(call: &mut dyn FnMut() -> T) -> Result<T, Box<dyn Any + Send>> {
@@ -205,7 +205,7 @@ where
             place.unmark(memory, at.word, extent.end);
         }
         // SAFETY: the barrier has let everything below the extent's end through, and the stage's own word
-        // still says `next`.
+        // still holds `next`.
         let handled = unsafe {
             let advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
             batch(memory, stage, place, extent, at, advance)
@@ -232,10 +232,10 @@ where
     }
 }
 
-/// Returns the batch size to use if no handler sees batch boundaries. The size is chosen so that downstream
-/// stages don't wait long, and so that caches are used well. The next stage finds the events that this core
-/// has just handled in a nearby cache. With several producers, the stamps are read shortly before their
-/// slots.
+/// Returns the batch size to use if no handler is notified of batch boundaries. The size is chosen so that
+/// downstream stages don't wait long, and so that caches are used well. The next stage finds the events that
+/// this core has just handled in a nearby cache. With several producers, the stamps are read shortly before
+/// their slots.
 fn default_batch<M: Memory>(memory: &M) -> usize {
     // Batch sizes from 256 to a whole ring were measured. This size was the fastest for rings of 8,192 and
     // 65,536 slots, with events of 8 to 32 bytes (docs/operating/tuning.md).

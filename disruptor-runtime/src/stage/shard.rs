@@ -101,8 +101,8 @@ where
                     before: Vec::new(),
                 },
             };
-            // SAFETY: the caller upholds the same contract. The workers' words follow each other from the
-            // shard's first word on.
+            // SAFETY: the caller upholds the same contract. The workers' words are consecutive, starting at
+            // the shard's first word.
             unsafe { stage.launch::<B, F>(plan, word + index) }
         };
         let workers: Vec<_> = (0..WORKERS).map(worker).collect();

@@ -26,7 +26,7 @@ pub unsafe trait Share<E>: Clone + Send {
 #[derive(Clone, Copy)]
 pub struct InTurn;
 
-// SAFETY: touches nothing, and depends on the sequence alone.
+// SAFETY: accesses no memory, and depends on the sequence alone.
 unsafe impl<E> Share<E> for InTurn {
     #[inline(always)]
     unsafe fn worker(&self, _: *mut E, sequence: Sequence, workers: usize) -> usize {
@@ -34,14 +34,14 @@ unsafe impl<E> Share<E> for InTurn {
     }
 }
 
-/// Shares by a field that is a plain value.
+/// Assigns events to workers by the value of a field.
 #[derive(Clone, Copy)]
 pub struct ByValue<P>(P);
 
-/// Shares by the field that `project` picks.
+/// Assigns events to workers by the field that `project` picks.
 ///
 /// # Safety
-/// `project` returns a pointer to the field that the declaration names as the key, and touches nothing.
+/// `project` returns a pointer to the field that the declaration names as the key, and accesses no memory.
 pub unsafe fn by_value<E, K, P, Out, Passes>(_: Events<E>, project: P) -> Out
 where
     P: Fn(*mut E) -> (*const K,) + Clone + Send,
@@ -59,11 +59,11 @@ unsafe impl<E, K: ShardKey, P: Fn(*mut E) -> (*const K,) + Clone + Send> Share<E
     }
 }
 
-/// Shares by a field's hash.
+/// Assigns events to workers by the hash of a field.
 #[derive(Clone, Copy)]
 pub struct ByHash<P>(P);
 
-/// Shares by the hash of the field that `project` picks.
+/// Assigns events to workers by the hash of the field that `project` picks.
 ///
 /// # Safety
 /// The same as for [`by_value`]. Also, the workers write no part of the event, and what they read of it is
@@ -86,11 +86,11 @@ unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> (*const K,) + Clone + Send> Shar
     }
 }
 
-/// Shares by the result of a function of the whole event.
+/// Assigns events to workers by a key that a function computes from the whole event.
 #[derive(Clone, Copy)]
 pub struct ByEvent<F>(F);
 
-/// Shares by the hash of what `key` returns for the event.
+/// Assigns events to workers by the hash of the value that `key` returns.
 ///
 /// # Safety
 /// The workers write no part of the event.

@@ -58,7 +58,8 @@ impl Sleepers {
     }
 }
 
-/// Only Linux can share a pipeline between processes. Elsewhere this polls.
+/// Only Linux can share a pipeline between processes. On other systems, a sleeping thread polls the count
+/// instead.
 #[cfg(not(any(target_os = "linux", disruptor_loom, disruptor_shuttle)))]
 #[derive(Debug, Default)]
 struct Sleepers;
@@ -73,7 +74,7 @@ impl Sleepers {
     }
 }
 
-/// Does what the kernel does: it compares the count and puts the thread to sleep under one lock.
+/// Simulates the kernel's futex. It compares the count and puts the thread to sleep under one lock.
 #[cfg(any(disruptor_loom, disruptor_shuttle))]
 #[derive(Debug, Default)]
 struct Sleepers {

@@ -42,7 +42,7 @@ pub(crate) use std::cell::Cell;
 /// and batches are slices over several cells. In models, the *event* contains the checker's cell instead, so
 /// that every access by a handler or a producer is checked.
 pub(crate) use std::cell::UnsafeCell;
-/// Hides values from the compiler, which no checker needs to know about.
+/// Hides values from the optimizer. Model checkers don't need to replace it.
 pub(crate) use std::hint::black_box;
 /// For values that are set once, before the threads that read them start.
 pub(crate) use std::sync::OnceLock;
@@ -65,8 +65,8 @@ impl Stopwatch {
     /// No turn yet.
     pub(crate) const NONE: Self = Self(None);
 
-    /// Whether the clock can measure a turn this short. Reading a chipset clock, or a clock that needs a
-    /// system call, may take longer than the turn itself.
+    /// Whether the clock can measure an interval this short. Reading a chipset clock, or a clock that needs a
+    /// system call, may take longer than the interval itself.
     pub(crate) fn can_measure(turn: Duration) -> bool {
         static CLOCK_READ_TIME: LazyLock<Duration> = LazyLock::new(|| {
             let answers = (0..8).map(|_| Instant::now().elapsed());

@@ -71,9 +71,9 @@ pub enum Idle {
 
 /// Decides how a stage, a producer or a poller waits.
 ///
-/// An implementation doesn't have to handle shutdown, but [`idle`](Self::idle) must return. Between two
-/// calls, the caller reads the progress words, which also signal the end of the stream, failures and halts. A
-/// stage also checks for an external close at least once every four calls.
+/// An implementation doesn't have to handle shutdown, but [`idle`](Self::idle) must return. Between
+/// consecutive calls, the caller reads the progress words, which also signal the end of the stream, failures
+/// and halts. A stage also checks for an external close at least once every four calls.
 ///
 /// If `idle` panics while one of several producers waits, the producer keeps its claim, because later claims
 /// depend on it. The panic propagates once there is room, or once the pipeline has ended.
@@ -114,11 +114,12 @@ pub trait Wait: Send + 'static {
     /// True if [`idle`](Self::idle) may return [`Idle::Park`]. Publishers then send wake-ups to this waiter.
     const BLOCKS: bool;
 
-    /// True if the waiter pays for its wake-ups instead of the publishers: see [`LiteBlocking`].
+    /// True if the waiter, rather than the publishers, executes the fence that wake-ups need: see
+    /// [`LiteBlocking`].
     const LITE: bool = false;
 
     /// True if the waiter dozes. A dozing waiter parks only after a long idle time, and periodically wakes up
-    /// by itself to poll again. It costs publishers no more than the load of one word.
+    /// by itself to poll again. The only cost to publishers is loading one word.
     #[doc(hidden)]
     const DOZES: bool = false;
 
@@ -137,7 +138,7 @@ pub trait Wait: Send + 'static {
     /// success. After `u32::MAX` it continues from 2³¹.
     fn idle(&mut self, polls: u32) -> Idle;
 
-    /// Returns false if the stage must never rest (delay briefly) to let events accumulate.
+    /// Returns false if the stage must never pause to let events accumulate.
     ///
     /// A stage that handles events about as fast as they arrive polls after every few events. Each poll takes
     /// the polled word's cache line away from the writing thread. Both threads then run in lockstep, limited
@@ -160,9 +161,9 @@ pub trait Wait: Send + 'static {
 
     /// Returns true if this waiter yields its core to other threads before it sleeps or parks.
     ///
-    /// If this returns true, a stage that lets events accumulate also yields at the beginning of each rest.
-    /// The stage also yields once when a batch of up to 511 events follows a larger batch, a pattern that
-    /// occurs when threads share a core. The stage calls this method once, when it starts.
+    /// If this returns true, the stage yields at the start of each pause that lets events accumulate. The
+    /// stage also yields once when a batch of up to 511 events follows a larger batch, a pattern that occurs
+    /// when threads share a core. The stage calls this method once, when it starts.
     fn gives_way(&self) -> bool {
         false
     }
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn idle_parks_only_for_blocking_waits() {
-        // Miri would take half an hour for the larger number.
+        // Miri would take half an hour for 300,000 polls.
         let long = if cfg!(miri) { 300 } else { 300_000 };
         assert_eq!(answers(BusySpin, long), [Idle::Look]);
         assert_eq!(answers(SpinHint, long), [Idle::Look]);

@@ -26,8 +26,8 @@ const PAUSES: u32 = 100;
 
 /// The maximum duration of one park. Publishers normally wake the waiter. But a publisher may miss the waiter
 /// if it claimed its slot before the waiter parked, and then takes a long time to write the event. The waiter
-/// therefore first parks for [`FIRST_DOZE`], and doubles the duration each time. Such an event is then
-/// delayed by no more than the time it took to write.
+/// therefore first parks for [`FIRST_DOZE`], and doubles the duration each time. The extra delay for such an
+/// event is therefore no longer than the time that the publisher took to write it.
 const MAX_DOZE: Duration = Duration::from_millis(100);
 const FIRST_DOZE: Duration = Duration::from_micros(50);
 

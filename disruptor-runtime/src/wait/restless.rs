@@ -1,4 +1,4 @@
-//! A wait strategy that allows no rests, for tests.
+//! A wait strategy that never lets the stage pause, for tests.
 
 use super::{Idle, Wait};
 

@@ -3,8 +3,8 @@
 use super::Wait;
 use crate::signal::Waiting;
 
-/// How to wake the waiters at a signal. Each variant also works for the waiters of the variants listed before
-/// it.
+/// How to wake the waiters at a signal. The variants are ordered by strength, so each also works for waiters
+/// that need only an earlier variant.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -25,7 +25,7 @@ impl Wake {
         if self as u8 > other as u8 { self } else { other }
     }
 
-    /// Calls `wake` if waiters may be parked at the signal with this shared part. Usually no waiter is
+    /// Calls `wake` if waiters may be parked at the signal that `waiting` belongs to. Usually no waiter is
     /// parked, and the rest of the signal isn't accessed.
     #[inline(always)]
     pub(crate) fn call(self, waiting: &Waiting, wake: impl FnOnce()) {
@@ -71,8 +71,8 @@ pub(crate) const fn some_block<F: Waiters>() -> bool {
     matches!(F::WAKE, Wake::Lite | Wake::Fenced)
 }
 
-/// Calls `wake` if there are waiters `F` at the signal with this shared part. If `wakes` is false, no waiter
-/// of the pipeline parks, but some may still doze.
+/// Calls `wake` if any of the waiters `F` is waiting at the signal that `waiting` belongs to. If `wakes` is
+/// false, no waiter of the pipeline parks, but some may still doze.
 #[inline(always)]
 pub(crate) fn wake<F: Waiters>(waiting: &Waiting, wakes: bool, wake: impl FnOnce()) {
     let kind = match F::WAKE {

@@ -99,7 +99,7 @@ impl Balancer {
         self.next_round = now + ROUND_INTERVAL;
         let mut moves = plan(&seats(&members));
         moves.retain(|(_, to)| *to == cluster.node());
-        // Make only half of the moves, because handovers from the last round may still be in progress.
+        // Apply only half of the moves, because handovers from the last round may still be in progress.
         moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
         for (seat, _) in moves {
             let mut replicas = lock(&cluster.replicas);

@@ -28,8 +28,8 @@ const TOMBSTONES: &str = "deleted.json";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) listing: Listing,
-    /// The NATS timestamp of the last list entry in which this server saw the pipeline's id, in microseconds
-    /// since 1970, or 0.
+    /// When NATS wrote the last list entry in which this server saw the pipeline's id. The value is in
+    /// microseconds since 1970, or 0 if unknown.
     #[serde(default)]
     pub(super) seen_micros: u64,
     /// Whether the pipeline was local, and isn't declared in the cluster yet. This server must become the

@@ -86,7 +86,8 @@ struct Replica {
     saved: Option<Record>,
     /// `None` while replication restarts, or if it can't start.
     replication: Option<Replication>,
-    /// Can be upgraded while the replica's most recent replication thread is running.
+    /// This weak reference can be upgraded as long as the replica's most recent replication thread is
+    /// running.
     thread: Weak<()>,
     steadiness: Steadiness,
 }
@@ -232,8 +233,8 @@ impl Cluster {
         let state = lock(&self.state);
         let hidden = state.hidden.iter().map(|name| {
             format!(
-                "this server has no replica of the cluster's pipeline `{name}`, because a local pipeline \
-                 has that name here; delete one of them"
+                "this server has no replica of the cluster's pipeline `{name}`, because it has a local \
+                 pipeline with the same name; delete one of them"
             )
         });
         state.warnings.iter().cloned().chain(hidden).collect()
@@ -396,7 +397,7 @@ fn unopened(has_id: bool) -> Problem {
     if has_id {
         Problem::new("its replica isn't open yet").help("try again")
     } else {
-        Problem::new("its directory lacks the id of its pipeline in the cluster")
+        Problem::new("the pipeline's cluster id is missing from its directory")
             .help("create the pipeline again with the definition in its `pipeline.json`")
     }
 }

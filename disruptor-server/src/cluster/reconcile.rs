@@ -85,7 +85,7 @@ impl Cluster {
                 Step::MoveAside => self.move_aside(name)?,
             }
         }
-        let text = format!("the list in NATS doesn't keep the entry of the pipeline `{name}`");
+        let text = format!("the pipeline list in NATS didn't store the entry for `{name}`");
         Err(Refusal::Later(
             Problem::new(text).help("check that a majority of the NATS servers are running, and retry"),
         ))
@@ -108,7 +108,7 @@ impl Cluster {
         }
     }
 
-    /// Whether this server already does what [`Step::Follow`] asks for.
+    /// Whether this server is already in the state that [`Step::Follow`] requires.
     fn follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
         lock(&self.replicas).get(name).is_some_and(|Replica { record, replication, .. }| {
             replication.is_some() && record.listing == *listing && record.seen_micros == slot.written_micros
@@ -210,8 +210,10 @@ impl Cluster {
         let document = Document::parse("", listing.definition.as_bytes());
         let definition: Definition = document.map_err(ConfigError::into_syntax_problems)?.read()?;
         if definition.name != name {
-            let text =
-                format!("the list in NATS has the definition of `{}` under this name", definition.name);
+            let text = format!(
+                "the pipeline list in NATS has the definition of `{}` under this name",
+                definition.name
+            );
             return Err(vec![Problem::new(text).help("delete the pipeline")]);
         }
         let options = self.pipelines.prepare(&definition)?;
@@ -280,8 +282,8 @@ impl Cluster {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;
             log(format_args!(
-                "pipeline `{name}`: the list in NATS has another pipeline under this name, or a deletion \
-                 that may refer to another pipeline; the replica is now in {}",
+                "pipeline `{name}`: NATS lists a different pipeline under this name, or records a deletion \
+                 that may be of a different pipeline; this server's replica was moved to {}",
                 moved.display()
             ));
         }
@@ -330,7 +332,9 @@ impl Cluster {
                 drop(local);
                 self.change(&replicated, HANDOVER_TIMEOUT).map(drop)
             } else {
-                log(format_args!("pipeline `{name}` stays local: `disruptor pipeline apply` changes that"));
+                log(format_args!(
+                    "pipeline `{name}` stays local: to replicate it, run `disruptor pipeline apply`"
+                ));
                 Ok(())
             };
             if let Err(refusal) = declared {

@@ -28,7 +28,9 @@ pub(super) fn start(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
     let pipelines = Arc::downgrade(&cluster.pipelines);
     cluster.nats.serve(move |request| {
         let publish = || -> Response {
-            let unknown = || ("it can't read the request; run the same version on both".to_owned(), false);
+            let unknown = || {
+                ("the leader can't read the request; run the same version on both servers".to_owned(), false)
+            };
             let (name, events) = decode(request).ok_or_else(unknown)?;
             let pipelines = pipelines.upgrade().ok_or(("it stops".to_owned(), false))?;
             let mut inlet = pipelines.kinds().inlet(name).map_err(|reason| (reason, false))?;

@@ -75,8 +75,8 @@ impl Cluster {
         }
     }
 
-    /// Rejects a name that is missing from the list, if some server still has a replica with that name and is
-    /// about to restore the list entry.
+    /// Rejects the name if another server still has a replica with that name. That server is about to restore
+    /// the missing list entry.
     fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         let other = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some());
@@ -85,9 +85,11 @@ impl Cluster {
             Some(member) => &member.name,
             None => return Ok(()),
         };
-        let text = format!("`{holder}` has a pipeline `{name}` that the list in NATS doesn't have now");
-        let help =
-            "try again when that server has restored it; if it runs an earlier release, upgrade it first";
+        let text = format!(
+            "`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list in NATS"
+        );
+        let help = "retry once that server has restored the list entry; if the server runs an earlier \
+                    release, upgrade it first";
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 

@@ -69,7 +69,7 @@ pub(super) async fn restart_agent(
         Ok(()) => Ok(StatusCode::ACCEPTED),
         Err(ControlError::Unknown { agent, known }) => {
             let help = if known.is_empty() {
-                "a program shows its agents with `Server::builder().agents(engine)`".to_owned()
+                "a program exposes its agents with `Server::builder().agents(engine)`".to_owned()
             } else {
                 format!("choose from `{}`", known.join("`, `"))
             };

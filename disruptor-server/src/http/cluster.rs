@@ -106,7 +106,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, Failure> {
     path = "/api/v1/cluster",
     tag = "cluster",
     responses(
-        (status = 200, description = "Its servers and replicated pipelines", body = ClusterDetails),
+        (status = 200, description = "The cluster's servers and replicated pipelines", body = ClusterDetails),
         OtherResponses,
     ),
 )]

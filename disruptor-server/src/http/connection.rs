@@ -54,7 +54,7 @@ impl Connection {
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the client of an endless response has disconnected. If it hasn't, the task will be woken when
+    /// Whether the client of a streaming response has disconnected. If it hasn't, the task will be woken when
     /// the client disconnects.
     pub(super) fn is_abandoned<R: AsyncRead + Unpin>(
         &self,

@@ -1,4 +1,4 @@
-//! Dead letters: the events that a stage gave up on.
+//! Dead letters: the events that a stage failed to handle.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -176,7 +176,7 @@ impl Named {
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), Failure> {
         let saved = hosted.settled.settle(&self.letters, (scopes, self.event), settlement);
         saved.map_err(|error| {
-            Failure::later(format!("cannot save the settlement of the dead letter: {error}"))
+            Failure::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
         })
     }
 }
@@ -185,7 +185,7 @@ impl Named {
 fn unreadable(error: std::io::Error) -> Failure {
     Failure::new(
         StatusCode::INTERNAL_SERVER_ERROR,
-        format!("cannot read which dead letters are settled: {error}"),
+        format!("cannot read which dead letters were resent or dismissed: {error}"),
     )
 }
 

@@ -262,8 +262,8 @@ impl Leader {
         Ok(response)
     }
 
-    /// Delays a connection error briefly, because the leader may have crashed. If another server takes over
-    /// meanwhile, the client may retry at once.
+    /// Delays reporting a connection error briefly, because the leader may have crashed. If another server
+    /// takes over meanwhile, the client may retry at once.
     async fn after_failover(&self, failure: Failure) -> Failure {
         let has_successor = || {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);

@@ -72,11 +72,13 @@ fn check_token(settings: &Settings, role: Role, headers: &HeaderMap) -> Result<S
     let digest = digest(secret.trim().as_bytes());
     let Some(token) = settings.tokens.iter().find(|token| token.matches(&digest)) else {
         let failure = refused(StatusCode::UNAUTHORIZED, "the server doesn't know this token".to_owned());
-        return Err(failure.help("the configuration needs its hash in `server.tokens`"));
+        return Err(failure.help("add the token's hash to `server.tokens` in the configuration"));
     };
     if token.role < role {
-        let detail =
-            format!("the token of `{}` has the role {}, and this needs {role}", token.name, token.role);
+        let detail = format!(
+            "the token of `{}` has the role {}, but this request needs {role}",
+            token.name, token.role
+        );
         return Err(refused(StatusCode::FORBIDDEN, detail));
     }
     Ok(token.name.clone())
@@ -114,7 +116,7 @@ fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
 /// the server.
 fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), Failure> {
     if let Some(origin) = text(headers, ORIGIN).filter(|origin| !is_allowed(settings, origin, headers)) {
-        let detail = format!("pages of {} may not call this server", origin.escape_debug());
+        let detail = format!("web pages from {} may not call this server", origin.escape_debug());
         let help = "add the origin to `server.origins` in the configuration";
         return Err(Failure::new(StatusCode::FORBIDDEN, detail).help(help));
     }

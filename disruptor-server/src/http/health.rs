@@ -22,7 +22,7 @@ use crate::observe::{CLUSTER, HttpMetrics};
     path = "/health",
     tag = "server",
     responses(
-        (status = 200, description = "All pipelines take events", body = Health),
+        (status = 200, description = "All pipelines accept events", body = Health),
         (status = 503, description = "Some don't", body = Health),
         OtherResponses,
     ),
@@ -100,7 +100,7 @@ pub(super) async fn version() -> Response {
 
 /// Show the metrics of the server and all pipelines
 ///
-/// In the text format of Prometheus.
+/// The response is in the Prometheus text format.
 #[utoipa::path(
     get,
     path = "/metrics",
@@ -124,7 +124,7 @@ pub(super) async fn metrics(State(app): State<Shared>) -> Response {
 
 /// Show the metrics of a pipeline
 ///
-/// In the text format of Prometheus.
+/// The response is in the Prometheus text format.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/metrics",

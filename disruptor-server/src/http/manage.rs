@@ -71,7 +71,7 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
     tag = "pipelines",
     request_body(content = Definition, example = json!({"name": "orders"})),
     responses(
-        (status = 200, description = "It exists with this definition", body = PipelineDetails),
+        (status = 200, description = "The same pipeline already exists", body = PipelineDetails),
         (
             status = 201,
             description = "It was created",
@@ -80,7 +80,7 @@ pub(super) fn read_definition(body: &Bytes, kinds: &StageKinds) -> Result<Defini
         ),
         (
             status = 409,
-            description = "It exists with another definition",
+            description = "The pipeline already exists with a different definition",
             body = Failure,
             content_type = "application/problem+json",
         ),
@@ -156,7 +156,7 @@ pub(super) async fn get(
 
 /// Delete a pipeline with its events
 ///
-/// A stage that is stuck doesn't prevent this.
+/// Deleting works even if a stage is stuck.
 #[utoipa::path(
     delete,
     path = "/api/v1/disruptor/{pipeline}",
@@ -217,7 +217,7 @@ pub(super) async fn start(
     params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
         (status = 200, description = "They have stopped", body = PipelineStatus),
-        (status = 202, description = "Some are still handling an event", body = PipelineStatus),
+        (status = 202, description = "Some stages are still handling an event", body = PipelineStatus),
         OtherResponses,
     ),
 )]
@@ -230,7 +230,7 @@ pub(super) async fn stop(
     let stopped = blocking(move || {
         let busy = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
             Failure::later(format!(
-                "the stages are stopped, but a restart or a failover would undo that: {error}"
+                "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
         wait_for_notes(&hosted).map(|()| (busy, hosted.pipeline.report()))

@@ -111,7 +111,7 @@ macro_rules! routes {
                 (name = "pipelines", description = "Create, watch and delete"),
                 (name = "services", description = "Call, query and operate the services of a program"),
                 (name = "agents", description = "The agents of a program that embeds the server"),
-                (name = "cluster", description = "The other servers, and who leads which pipeline"),
+                (name = "cluster", description = "The cluster's servers, and each pipeline's leader"),
                 (name = "server", description = "Health and metrics"),
             ),
             paths($($module::$function),*),
@@ -191,7 +191,7 @@ pub(crate) fn routes(app: Shared) -> Router {
     let unknown = async || {
         Failure::new(StatusCode::NOT_FOUND, "no such route")
             .code(Code::RouteNotFound)
-            .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md all routes")
+            .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md lists all routes")
     };
     let wrong_method = async || {
         Failure::new(StatusCode::METHOD_NOT_ALLOWED, "this route doesn't accept this method")

@@ -155,7 +155,7 @@ impl From<PublishError> for Failure {
             PublishError::Closed => closed(),
             PublishError::TooLarge { bytes, most } => Self::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                format!("an event has {bytes} bytes, and the pipeline takes at most {most}"),
+                format!("an event has {bytes} bytes, but the pipeline accepts at most {most}"),
             )
             .help("store large data elsewhere, and publish a reference to it"),
             PublishError::KeyReused { sequence } => Self::new(
@@ -172,9 +172,11 @@ impl From<PublishError> for Failure {
             )
             .code(Code::IdempotencyKeyExpired)
             .help(if is_complete {
-                "all its events are stored; if these are different events, give them a new key".to_owned()
+                "all events of the original request are stored; if these are different events, give them a \
+                 new key"
+                    .to_owned()
             } else {
-                format!("read event {last}, and publish what follows it with a new key")
+                format!("read event {last}, and publish the remaining events with a new key")
             }),
             error => Self::bad_request(error.to_string()),
         }
@@ -202,7 +204,7 @@ impl From<ConsumeError> for Failure {
         match error {
             ConsumeError::Gone { wanted, first } => {
                 let detail = format!("event {wanted} was removed by retention");
-                let help = format!("continue with ?from={first}, the first event that is left");
+                let help = format!("continue with ?from={first}, the oldest retained event");
                 let mut failure = Self::new(StatusCode::GONE, detail).help(help);
                 failure.0.first = Some(first);
                 failure

@@ -12,7 +12,7 @@ use disruptor_engine::{PublishError, Sequence};
 use crate::inlet::{Inlet, InletError, messages};
 use crate::util::lock;
 
-/// How often an input retries while its pipeline takes no events.
+/// How often an input retries while its pipeline accepts no events.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The status and the stop flag that an input's thread shares with other threads.
@@ -35,7 +35,7 @@ struct Shown {
     problems: Vec<String>,
 }
 
-// All orderings here are Relaxed: each value is read alone.
+// All orderings here are Relaxed: each value is read independently.
 impl Progress {
     fn shown(&self) -> MutexGuard<'_, Shown> {
         lock(&self.shown)
@@ -145,7 +145,7 @@ pub(super) enum Outcome {
     Refused(String),
 }
 
-/// Publishes events, and waits while the pipeline can't take them.
+/// Publishes events, and waits while the pipeline can't accept them.
 #[derive(Clone, Debug)]
 pub(super) struct Feed {
     inlet: Inlet,

@@ -156,7 +156,9 @@ impl Reading {
     fn fail(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
         let reason = format!("{}: {reason}", self.name);
         if is_fatal && self.skips_errors {
-            return Err(Stop::Error(format!("{reason} (this can't be skipped: the rest depends on it)")));
+            return Err(Stop::Error(format!(
+                "{reason} (this can't be skipped, because the rest of the data depends on it)"
+            )));
         }
         if !self.skips_errors {
             return Err(Stop::Error(reason));

@@ -49,7 +49,7 @@ type Labels = Vec<(&'static str, String)>;
 
 const PIPELINES: [Metric<PipelineStatus>; 2] = [
     ("pipeline_events_total", "Events that the pipeline has accepted", |it| it.events),
-    ("pipeline_available", "1 while the pipeline takes events", |it| {
+    ("pipeline_available", "1 while the pipeline accepts events", |it| {
         let has_ended = it.state == PipelineState::Stopped && !it.source.is_served();
         (it.state != PipelineState::Unavailable && !has_ended).into()
     }),
@@ -57,10 +57,10 @@ const PIPELINES: [Metric<PipelineStatus>; 2] = [
 
 const STAGES: [PairMetric<StageStatus, StageSample>; 8] = [
     ("stage_lag", "Events that the stage hasn't handled", |it, _| it.lag),
-    ("stage_waiting", "Events that the stage could handle now", |it, _| it.waiting),
+    ("stage_waiting", "Unhandled events that have passed the stage's upstream stages", |it, _| it.waiting),
     ("stage_handled_total", "Events that the stage handled", |it, _| it.handled),
     ("stage_withheld_total", "Events withheld from downstream stages", |it, _| it.withheld),
-    ("stage_failed_total", "Events that the stage gave up on", |it, _| it.failed),
+    ("stage_failed_total", "Events that the stage dead-lettered", |it, _| it.failed),
     ("stage_errors_total", "Failures of the stage, retried or not", |_, it| it.reading.errors),
     ("stage_restarts_total", "Restarts of the stage", |_, it| it.reading.restarts),
     ("stage_halted", "1 while the stage needs an operator to resume", |_, it| it.reading.is_halted.into()),
@@ -79,9 +79,9 @@ const REPLICAS: [PairMetric<Status, Details>; 6] = [
     ("replication_is_leader", "1 while this server leads the pipeline", |it, _| {
         (it.role == Role::Leader).into()
     }),
-    ("replication_has_leader", "1 while this server knows a leader", |it, _| it.leader.is_some().into()),
+    ("replication_has_leader", "1 while this server knows of a leader", |it, _| it.leader.is_some().into()),
     ("replication_epoch", "Increases with each new leader", |it, _| it.epoch),
-    ("replication_lag_events", "Events that this server's replica is behind", |it, _| it.lag),
+    ("replication_lag_events", "Lag of this server's replica, in events", |it, _| it.lag),
     ("replication_voters", "Replicas that count for the majority", |_, it| it.voters.len() as u64),
     ("replication_failovers_total", "Changes of leader that this server has seen", |_, it| it.failovers),
 ];
@@ -135,7 +135,7 @@ impl Collector for Scrape {
             let more = [("stage", stage), ("kind", &kind.to_string()), ("level", &level.to_string())];
             *counts.entry(labels(pipeline.as_deref().unwrap_or_default(), more)).or_default() += 1;
         }
-        family(&mut encoder, "alert", "Active alerts, by what they are about", counts)
+        family(&mut encoder, "alert", "Active alerts, by kind, pipeline and stage", counts)
     }
 }
 
@@ -148,7 +148,7 @@ impl Scrape {
             [(vec![], http.uptime.as_secs_f64())],
         )?;
         let refused = [(vec![], http.refused_connections)];
-        family(out, "refused_connections_total", "Connections beyond the limit", refused)?;
+        family(out, "refused_connections_total", "Connections rejected because of the limit", refused)?;
         let responses = (1..=5).map(|digit| (vec![("status", format!("{digit}xx"))], http.responses[digit]));
         family(out, "http_answers_total", "Responses by status", responses)?;
         let memory = &http.memory;

@@ -91,7 +91,7 @@ impl Observer {
         lock(&self.embedded).clone()
     }
 
-    /// Adds a monitor, in place of one with the same name.
+    /// Adds a monitor, replacing any monitor with the same name.
     pub(crate) fn replace_monitor(&self, name: String, monitor: Monitor) -> Result<(), ConfigError> {
         let mut embedded = lock(&self.embedded);
         let mut changed = embedded.clone();

@@ -32,7 +32,9 @@ pub(super) fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &
         }
         let is_changed = |stage: &str| old.stages.get(stage) != new.stages.get(stage);
         if lag > 0 && (old.flow != new.flow || flow.before(name).any(is_changed)) {
-            log(format_args!("the stage {pipeline}/{name} gets {backlog} as the new definition filters it"));
+            log(format_args!(
+                "the stage {pipeline}/{name} will get {backlog}, filtered by the new definition"
+            ));
         }
     }
     Ok(())

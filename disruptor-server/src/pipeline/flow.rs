@@ -133,9 +133,9 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
             problems.push(problem.help("use ASCII letters, digits and `_`"));
         } else if graph.workers(stage) > 1 {
             let problem = in_flow(name, format!("`{name}` can't have several workers here"));
-            problems.push(problem.help(format!("write `{name}`: a stage of a server has one thread")));
+            problems.push(problem.help(format!("write `{name}`: on a server, each stage has one thread")));
         } else if name == REPLICATE && !definition.is_replicated() && !definition.stages.contains_key(name) {
-            let problem = in_flow(name, format!("`{REPLICATE}` has nothing to do"));
+            let problem = in_flow(name, format!("`{REPLICATE}` has no effect in a local pipeline"));
             problems.push(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
         } else if ![JOURNAL, REPLICATE].contains(&name)
             && !definition.stages.contains_key(name)

@@ -277,7 +277,7 @@ impl Pipeline {
         &self.stream
     }
 
-    /// Returns the sequence of the first event that came after the pipeline was opened.
+    /// Returns the sequence of the first event that was published after the pipeline was opened.
     #[must_use]
     pub fn begin(&self) -> Sequence {
         self.begin
@@ -531,11 +531,11 @@ fn stream_options(definition: &api::Definition, flow: &Flow) -> Options {
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let document = disruptor_engine::config::Document::open(directory.join(DEFINITION));
     document.and_then(|document| document.get()).map_err(|error| {
-        // The user didn't write this file, so the location goes into the reason.
+        // The server generated this file, so include the error's location in the message text.
         let named = |problem| {
             let text = Problem { help: None, ..problem }.to_string();
-            let help = "correct or restore this file, or let the server's user own it; \
-                        the pipeline's events are intact";
+            let help = "correct or restore this file, or make the server's user its owner; the pipeline's \
+                        events are intact";
             api::Problem::new(text).help(help)
         };
         error.problems.into_iter().map(named).collect()

@@ -155,7 +155,7 @@ pub(crate) struct Deletion(Arc<AtomicBool>);
 impl Deletion {
     /// Call this before the stream is closed.
     pub(crate) fn begin(&self) {
-        // Relaxed: closing the stream orders this before a reader's check.
+        // Relaxed: closing the stream orders this store before a reader's check.
         self.0.store(true, Ordering::Relaxed);
     }
 

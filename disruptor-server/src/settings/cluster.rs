@@ -90,7 +90,7 @@ keys! {
         /// The URLs of NATS servers with JetStream. The default is `nats://127.0.0.1:4222`. A URL can include
         /// credentials: `nats://user:password@host` or `nats://token@host`.
         nats: Vec<String>,
-        /// The URL at which clients and other servers reach this one. The default is derived from
+        /// The URL at which clients and other servers reach this server. The default is derived from
         /// `server.bind`.
         url: Option<String>,
         /// How long a pipeline's leader may be silent before another server takes over. The default is 1.5 s.

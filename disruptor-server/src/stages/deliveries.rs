@@ -2,7 +2,7 @@
 //!
 //! Every event gets an id that identifies its origin. A pipeline deduplicates against the ids of its last
 //! 100,000 events, so events that are resent after a crash aren't published twice. To stay within that
-//! window, the stage's position is stored before the target has accepted many events.
+//! window, the stage's position is stored well before the target has accepted that many events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -87,7 +87,7 @@ pub(crate) trait Handler: Send {
 pub(crate) struct Recipe {
     /// Creates the handler, on the stage's thread.
     pub(crate) make: Arc<dyn Fn() -> Result<Box<dyn Handler>, Failure> + Send + Sync>,
-    /// How often an event may fail before it becomes a dead letter.
+    /// How many times an event may fail before it becomes a dead letter.
     pub(crate) attempts: u32,
     pub(crate) longest_pause: Duration,
 }

@@ -91,7 +91,7 @@ impl Neighbours {
             Some(closest) => format!("create it, or name `{closest}` instead"),
             None => "create it".to_owned(),
         };
-        Err(format!("there is no pipeline `{name}`, so its events wait here: {hint}"))
+        Err(format!("there is no pipeline `{name}`, so events for it are held back: {hint}"))
     }
 }
 
@@ -114,7 +114,8 @@ fn check<'a>(
         let path: Vec<_> =
             [&definition.name].into_iter().chain(&path).map(|name| format!("`{name}`")).collect();
         let text = format!("the pipelines would form a cycle: {}", path.join(" -> "));
-        let help = "let the last of them publish to a pipeline that doesn't lead back";
+        let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
+                    has left";
         return Err(Problem::new(text).at(place).help(help));
     }
     Ok(())

@@ -38,7 +38,7 @@ impl<'a> Kind<'a> for &'a RouteStage {
             let help = "add the pipeline for each value, as in `cases: {eu: orders-eu}`";
             check.error("/by", "`by` needs `cases`", help);
         } else if self.by.is_none() && !self.cases.is_empty() {
-            check.error("/cases", "`cases` needs `by`", "add the field that decides, as in `by: .region`");
+            check.error("/cases", "`cases` needs `by`", "add the field to route by, as in `by: .region`");
         } else if self.cases.is_empty() && self.to.is_none() {
             check.error("", "the target is missing", "add a pipeline of this server, as in `to: large`");
         }

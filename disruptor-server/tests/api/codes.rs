@@ -38,7 +38,7 @@ fn each_kind_of_bad_request_has_its_code() {
         ("POST /api/v1/disruptor/orders/dead/0", &large, 413, "too_large"),
     ];
     for (request, body, status, expected) in cases {
-        // The second header keeps a request off the fast path.
+        // The second header forces the request off the fast path.
         for connection in ["Connection: keep-alive", "Connection: close"] {
             let found = code(
                 server.address(),

@@ -127,7 +127,7 @@ fn of_racing_requests_with_one_key_one_is_stored_and_nothing_of_the_others() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
     let address = server.address();
-    // Requests for this ring are published in several parts.
+    // With this small ring, a request's events are published in several chunks.
     for definition in ["name: small\nsize: 64", "name: left", "name: right"] {
         curl(address, "/api/v1/disruptor", definition).expect(201);
     }

@@ -148,7 +148,7 @@ describe("dashboard", { concurrency: 4 }, () => {
     withTarget(async (tab, server, target) => {
       [target.status, target.text] = [422, "<b>no</b> quantity"];
       await server.publish("orders", ...[1, 2, 3, 4].map((quantity) => ({ quantity })));
-      await tab.see("#alerts li", "4 events failed, the last in notify: ");
+      await tab.see("#alerts li", "4 events failed, most recently in notify: ");
       await tab.click("#alerts a", "Show them");
       const summary = await tab.see("#dead summary", "Event 3");
       assert.match(summary, /notify.*422.*<b>no<\/b> quantity/);
@@ -293,7 +293,7 @@ describe("dashboard", { concurrency: 4 }, () => {
     withTarget(async (tab) => {
       await tab.click("#pipelines a", "orders");
       await tab.click("#toggle", "Stop the stages");
-      await tab.see("#alerts li", "Its stages were stopped");
+      await tab.see("#alerts li", "stages were stopped");
       await tab.click("#toggle", "Start the stages");
       await tab.see("#state", "running");
     }));
@@ -311,7 +311,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.click("#pipelines a", "orders");
       await tab.fill("#publish-data", "1");
       await tab.click("#publish button");
-      await tab.see("#publish-status", "has the role read, and this needs write");
+      await tab.see("#publish-status", "has the role read, but this request needs write");
     });
   });
 

@@ -225,7 +225,7 @@ fn edit_and_copy_that_are_not_published_are_reported() {
         rig.shell("sed -i s/15000/95000/ a.log");
         rig.status(has_error("a.log was edited"));
         rig.shell("head -n 2 a.log > b.log");
-        assert_eq!(rig.status(has_error("b.log has only what a.log has")).events, 10_000);
+        assert_eq!(rig.status(has_error("b.log contains only data that is also in a.log")).events, 10_000);
     });
 }
 

@@ -26,9 +26,9 @@ pub(super) trait Writer {
     fn open(&mut self, title: Option<&str>);
     /// Adds a node with a label of these lines.
     fn node(&mut self, node: Node, label: &[&str]);
-    /// Adds an arrow that events follow.
+    /// Adds an arrow in the direction in which events flow.
     fn edge(&mut self, from: Node, to: Node);
-    /// Adds an arrow from a stage back to the producer that it holds back.
+    /// Adds an arrow from a stage back to the producer that it gates.
     fn gate(&mut self, from: Node, label: &str);
     /// Ends the drawing and returns it, without a newline at its end.
     fn close(self) -> String;

@@ -111,7 +111,7 @@ impl<'a> Drawing<'a> {
         flow::write(self, dot::Dot::default())
     }
 
-    /// Returns an arrow body that declares this order, as in `< (a, b) -> d > < b -> e >`.
+    /// Returns chains that declare this order, as in `< (a, b) -> d > < b -> e >`.
     ///
     /// If all names are identifiers, [`parse`](crate::parse()) turns the result back into a graph with
     /// exactly the same upstream stages.
@@ -142,7 +142,7 @@ impl<'a> From<&'a Topology> for Drawing<'a> {
 }
 
 impl Row<'_> {
-    /// Returns the stage as a chain writes it: `risk`, or `[work; 4]`.
+    /// Returns the stage in the syntax of a chain: `risk`, or `[work; 4]`.
     fn unit(&self) -> String {
         if self.workers == 1 { self.name.to_string() } else { format!("[{}; {}]", self.name, self.workers) }
     }

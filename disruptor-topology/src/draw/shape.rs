@@ -42,7 +42,7 @@ pub(super) fn layers(rows: &[Row<'_>]) -> Vec<usize> {
     layers
 }
 
-/// For each stage, the stages before it and the stages after it.
+/// For each stage, its upstream and downstream stages.
 struct Order {
     before: Relation,
     after: Relation,
@@ -62,7 +62,7 @@ impl Order {
         Some(Self { before: after.reversed(), after })
     }
 
-    /// Returns every stage that comes before or after this one.
+    /// Returns every stage that is upstream or downstream of this stage.
     fn related(&self, stage: usize) -> Bits {
         self.before.row(stage) | self.after.row(stage)
     }

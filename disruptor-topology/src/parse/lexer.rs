@@ -53,8 +53,8 @@ pub(super) fn tokens(body: &str) -> Vec<Token<'_>> {
         if first.is_whitespace() {
             continue;
         }
-        // After a stage, `<` can only be half of a wrong arrow. Elsewhere `<-` is a `<` and the start of an
-        // arrow.
+        // After a stage, `<` can only be part of a mistyped arrow. Elsewhere, `<-` is an opening `<` followed
+        // by the start of an arrow.
         let after_stage = tokens.last().is_some_and(|token| {
             matches!(token.kind, Kind::Name | Kind::Number | Kind::RightParen | Kind::RightBracket)
         });
@@ -129,8 +129,8 @@ impl Lexer<'_> {
         raw
     }
 
-    /// Whether the next characters are white space and an arrow's `>`. This requires a later `>` that ends
-    /// the chain.
+    /// Whether white space separates an arrow's `-` from its `>`. The `>` counts as an arrowhead only if a
+    /// later `>` ends the chain.
     fn head_is_apart(&self) -> bool {
         let mut ahead = self.clone();
         if ahead.take_while(&char::is_whitespace) == 0 || ahead.chars.next() != Some('>') {

@@ -1,4 +1,4 @@
-//! The messages for errors in a body. The first range of each is the location to underline.
+//! The messages for errors in a body. The first range of each message is the location to underline.
 
 use std::ops::Range;
 
@@ -32,7 +32,7 @@ pub(super) fn expected_chain(place: &Range<usize>, text: &str) -> Finding {
     error(Code::ExpectedChain, &[place], "this is outside of a chain `< … >`", help)
 }
 
-/// `place` reaches from `<` to `>`.
+/// `place` spans from `<` to `>`.
 pub(super) fn empty_chain(place: &Range<usize>) -> Finding {
     let help = "name at least one stage in it, as in `< journal >`, or remove it";
     error(Code::EmptyChain, &[place], "this chain has no stage", help)
@@ -48,7 +48,7 @@ pub(super) fn unclosed_chain(last: &Range<usize>, open: &Range<usize>) -> Findin
     )
 }
 
-/// `place` reaches from `(` to `)`.
+/// `place` spans from `(` to `)`.
 pub(super) fn empty_group(place: &Range<usize>) -> Finding {
     error(
         Code::EmptyGroup,

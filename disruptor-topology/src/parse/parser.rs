@@ -137,7 +137,7 @@ impl<'a> Parser<'a> {
                 }
                 Some(Kind::Semicolon | Kind::Other | Kind::RightBracket) => {
                     self.stray();
-                    // If a stage follows, the stray token is simply extra. Otherwise it stands in for a
+                    // If a stage follows, the stray token is ignored. Otherwise it is treated as the missing
                     // stage.
                     if !matches!(
                         self.peek(),

@@ -22,7 +22,7 @@ fn read_back(graph: &Graph) -> Result<(), TestCaseError> {
     let chains = drawing.chains();
     let read = parse(&chains).map_err(|found| TestCaseError::fail(format!("{chains}: {found:?}")))?;
     prop_assert_eq!(waits(&read), waits(graph), "{}", chains);
-    // The drawing has no arrow that others imply.
+    // The drawing has no arrow that is implied by other arrows.
     let arrows: BTreeSet<_> = read.edges().map(|(_, from, to)| (from, to)).collect();
     prop_assert_eq!(arrows.len(), waits(graph).values().map(BTreeSet::len).sum::<usize>(), "{}", chains);
 

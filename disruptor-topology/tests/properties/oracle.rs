@@ -1,4 +1,4 @@
-//! The oracle, which uses brute force on matrices of booleans, and nothing of the library.
+//! The oracle. It uses brute force on boolean matrices, and shares no code with the library.
 
 /// Whether the first stage comes before the second.
 pub(crate) type Matrix = Vec<Vec<bool>>;
@@ -37,7 +37,7 @@ impl Entry {
         self.what == '*' || self.what == '['
     }
 
-    /// Returns what two entries conflict about, if they do: a field's letter, or `*`.
+    /// If two entries conflict, returns the subject of the conflict: a field's letter, or `*`.
     pub(crate) fn clash(self, other: Self) -> Option<char> {
         let subject = match (self.is_whole(), other.is_whole()) {
             (false, false) if self.what == other.what => self.what,

@@ -1,4 +1,4 @@
-//! Properties of the order: which stages wait on which, which hold back the producer, and which form cycles.
+//! Properties of the stage order: dependencies between stages, the stages that gate the producer, and cycles.
 
 use disruptor_topology::{Code, Concern, Finding, Plan, StageId, check};
 use proptest::prelude::*;

@@ -102,7 +102,7 @@ fn check_findings(body: &str, found: &[Finding]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Generates text that is almost a body.
+/// Generates text that is almost a valid list of chains.
 fn almost_a_chain() -> impl Strategy<Value = String> {
     const PIECES: &[&str] = &[
         "<", ">", "->", "(", ")", "[", "]", ",", ";", "+", "a", "b", "x1", "r#fn", "4", "0", "_", "fn", "=>",

@@ -1,4 +1,4 @@
-//! The guide shows these programs, and they work.
+//! Checks that these programs work, and that the guide shows them.
 #![cfg(target_os = "linux")]
 
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Compares the acks that clients got with the nodes' final events.
+//! Compares the clients' acks against the events that the nodes have at the end.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +40,7 @@ pub(crate) struct History {
     pub(crate) nodes: Vec<(String, Events)>,
 }
 
-/// The rules, in the order in which reports name them.
+/// The rules, in the order in which reports list them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rule {
     /// Every acknowledged event exists.
@@ -203,7 +203,7 @@ mod tests {
         }
     }
 
-    /// Returns the rules that a history breaks after a change to it.
+    /// Applies a change to a valid history, and returns the rules that the result violates.
     fn broken(change: impl FnOnce(&mut History)) -> Vec<Rule> {
         let mut history = right();
         change(&mut history);

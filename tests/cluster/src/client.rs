@@ -72,7 +72,7 @@ impl Client {
         Self { access: access.clone(), agent: config.new_agent(), pipeline: access.pipeline, node: 0 }
     }
 
-    /// Returns a client of another pipeline.
+    /// Returns a client for another pipeline.
     pub(crate) fn of(self, pipeline: &'static str) -> Self {
         Self { pipeline, ..self }
     }
@@ -119,8 +119,8 @@ impl Client {
         succeeded(request.header("authorization", self.authorization()).call(), Some(404))
     }
 
-    /// Creates the pipeline, on all nodes unless it is local. Returns an error message if a node still can't
-    /// be used.
+    /// Creates the pipeline on all nodes, or on one node if the pipeline is local. Returns an error message
+    /// if a node still can't be used.
     pub(crate) fn create(&self, consistency: &str, retention: &str) -> Result<(), String> {
         self.declare(0, consistency, retention)?;
         let nodes = if consistency == "local" { 1 } else { 3 };
@@ -158,8 +158,8 @@ impl Client {
     }
 
     /// Publishes events, trying each node in turn with the same idempotency key until a node acknowledges
-    /// them. After each failure, calls `gives_up` with whether the node responded, and stops if it returns
-    /// true.
+    /// them. After each failure, calls `gives_up` with a flag that says whether the node responded. Stops if
+    /// `gives_up` returns true.
     pub(crate) fn publish(
         &mut self,
         request: &Request,
@@ -237,7 +237,7 @@ impl Client {
         self.cluster(node)?["pipelines"].as_array()?.iter().find(|it| it["name"] == self.pipeline).cloned()
     }
 
-    /// Returns the node that leads the pipeline, and its epoch, as one of the nodes sees it.
+    /// Returns the node that leads the pipeline, and its epoch, according to the given node.
     pub(crate) fn leader(&self, node: usize) -> Option<(usize, u64)> {
         let pipeline = self.replica(node)?;
         let leader = Host::NODES.iter().position(|host| pipeline["leader"] == host.to_string())?;

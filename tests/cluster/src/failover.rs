@@ -11,7 +11,8 @@ use crate::client::{Answer, Client};
 use crate::plan::Fault;
 use crate::servers::Servers;
 
-/// Injects the fault into the current leader `times` times, and prints how long nothing was acknowledged.
+/// Injects the fault into the current leader `times` times, and prints for how long no event was
+/// acknowledged.
 pub(crate) fn run(servers: &mut Servers, times: usize, fault: impl Fn(usize) -> Fault) -> io::Result<bool> {
     let client = begin(servers, "quorum", "all")?;
     let mut gaps = Vec::new();

@@ -85,7 +85,7 @@ enum Task {
     },
 }
 
-/// Runs the command of the arguments.
+/// Runs the command that the arguments select.
 #[must_use]
 pub fn main() -> ExitCode {
     match run(Arguments::parse()) {

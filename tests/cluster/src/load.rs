@@ -20,8 +20,8 @@ const SINGLE: u16 = 6;
 const BATCHES: u16 = 2;
 const BATCH: u32 = 200;
 
-/// The clients' timeout. The delays below keep the load under 100,000 events per minute, which is the number
-/// of events whose idempotency keys the server remembers.
+/// The clients' timeout. The delays below keep the load under 100,000 events per minute. The server remembers
+/// idempotency keys for that many events.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After this long without an ack, the state of all nodes is logged.
@@ -31,7 +31,7 @@ const STANDSTILL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Shared {
     stops: AtomicBool,
-    /// Set when the cluster doesn't recover: clients give up.
+    /// Set if the cluster doesn't recover. Clients then stop retrying.
     abandoned: AtomicBool,
     acknowledged: AtomicU64,
     /// Responses that no client should get.

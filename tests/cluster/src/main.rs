@@ -1,4 +1,4 @@
-//! Starts the library, which exists on Linux only.
+//! Calls into the library, which is only built on Linux.
 
 #[cfg(target_os = "linux")]
 fn main() -> std::process::ExitCode {

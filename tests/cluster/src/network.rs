@@ -196,7 +196,7 @@ pub(crate) fn enable_loopback() -> io::Result<()> {
     if status.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
 }
 
-/// Connects the current namespace with the network.
+/// Connects the current namespace to the simulated network.
 fn attach(host: Host) -> io::Result<SyncDevice> {
     enable_loopback()?;
     DeviceBuilder::new().name("cluster").ipv4(host.address(), 24, None).mtu(MTU).build_sync()
@@ -271,7 +271,7 @@ impl Switch {
     }
 }
 
-/// A packet in flight. The one that is due first compares greatest.
+/// A packet in flight. The ordering is reversed, so that the packet that is due first is the greatest.
 struct Delayed {
     due: Instant,
     order: u64,

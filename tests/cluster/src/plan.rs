@@ -29,8 +29,8 @@ pub(crate) enum Fault {
     /// These servers are killed, and start with empty disks.
     Wipe(Hosts),
     FullDisk(Host),
-    /// When the fault ends, a node restarts with the disk that `source` had when the fault began. That disk
-    /// is either the node's own backup or a clone of another node.
+    /// When the fault ends, a node restarts with the disk that `source` had when the fault began. This
+    /// simulates restoring the node's own backup, or cloning another node.
     Restore {
         node: Host,
         source: Host,
@@ -92,8 +92,8 @@ pub(crate) struct Planned {
 }
 
 /// Returns the fault schedule for a seed. Faults come in groups of up to three overlapping faults, with a
-/// quiet period between groups. Each group is followed by one fault that must run [alone](Fault::is_alone);
-/// these rotate through all kinds.
+/// quiet period between groups. Each group is followed by one fault that must run [alone](Fault::is_alone).
+/// The schedule cycles through all kinds of such faults.
 pub(crate) fn plan(seed: u64, length: Duration) -> Vec<Planned> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut planned = Vec::new();
@@ -171,7 +171,8 @@ fn fault(random: &mut fastrand::Rng) -> Fault {
         4 => Fault::PowerOff(machine),
         5 | 6 => network(hosts, hosts.others(), random.u32(..4) > 0, Effect::Drop { percent: 100 }),
         7 | 8 => {
-            // One link: between two machines, or between a node and a nats-server elsewhere.
+            // Affects a single link, either between two machines or between a node and a nats-server on
+            // another machine.
             let other = (index + random.usize(1..3)) % 3;
             let (node, nats) = (Host::NODES[other], Host::NATS[other]);
             let to = if random.bool() { Hosts::new([nats]) } else { Hosts::new([node, nats]) };

@@ -42,7 +42,7 @@ impl Recreated {
         Ok(())
     }
 
-    /// Waits until every node has the events of the last round, and no others.
+    /// Waits until every node has exactly the events of the latest incarnation.
     pub(crate) fn check(&self) -> io::Result<()> {
         let expected: Events =
             (0..EVENTS).map(|number| (number.into(), Event { client: self.round, number })).collect();

@@ -42,7 +42,7 @@ pub(crate) struct Programs {
     /// Whether each node has a file system of its own, which can fill up.
     #[arg(skip)]
     pub(crate) has_own_disks: bool,
-    /// Whether standbys redirect requests, and don't forward them.
+    /// Whether standbys redirect requests instead of forwarding them.
     #[arg(skip)]
     pub(crate) redirects: bool,
 }
@@ -99,7 +99,7 @@ impl Servers {
         &self.access
     }
 
-    /// Returns the network, which faults need.
+    /// Returns the simulated network, which is needed to inject faults.
     pub(crate) fn network(&self) -> &Network {
         self.network.as_ref().expect("faults are for clusters with a network")
     }
@@ -233,12 +233,12 @@ impl Servers {
         Ok(())
     }
 
-    /// Returns the process of each server that runs.
+    /// Returns the process of each running server.
     pub(crate) fn processes(&self) -> impl Iterator<Item = (Host, Pid)> {
         self.running.iter().map(|(host, child)| (*host, Pid::from_raw(child.id().cast_signed())))
     }
 
-    /// Returns the CPU time that each server has taken so far.
+    /// Returns the CPU time that each server has used so far.
     pub(crate) fn processor_times(&self) -> io::Result<Vec<(Host, Duration)>> {
         self.processes()
             .map(|(host, process)| Ok((host, clock_getcpuclockid(process)?.now()?.into())))

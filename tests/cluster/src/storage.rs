@@ -53,7 +53,7 @@ impl Servers {
         copied
     }
 
-    /// Empties the disk of a host that doesn't run.
+    /// Empties the disk of a stopped host.
     pub(crate) fn wipe(&self, host: Host) -> io::Result<()> {
         fs::read_dir(self.data(host))?.try_for_each(|entry| {
             let path = entry?.path();

@@ -10,7 +10,7 @@ use crate::load::Load;
 use crate::network::{Host, Hosts};
 use crate::servers::Servers;
 
-/// How long each mix of versions runs with each leader.
+/// How long each combination of versions runs under each leader.
 const TURN: Duration = Duration::from_secs(2);
 
 /// Upgrades each node to the binary `new`, and returns whether the cluster's guarantees held.

@@ -1,5 +1,5 @@
-//! The optional features `async` (on tokio), `prometheus`, `serde` and `tracing`, and the examples of the
-//! pages on configuration and observing.
+//! Tests the optional features `async` (on tokio), `prometheus`, `serde` and `tracing`. Also tests the
+//! examples in the docs on configuration and observing.
 #![cfg(any(test, doctest))]
 #![forbid(unsafe_code)]
 

@@ -4,7 +4,8 @@ use disruptor_pipeline::{Monitor, disruptor};
 
 use crate::common::{until, within};
 
-/// Returns the monitor of a pipeline that got five events and whose last stage failed at the fourth.
+/// Returns the monitor of a pipeline that received five events, and whose last stage failed on the fourth
+/// event.
 fn failed_pipeline() -> Monitor {
     let (mut producer, running) = disruptor! {
         event: i64;

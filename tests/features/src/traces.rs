@@ -1,4 +1,4 @@
-//! Events for `tracing`, which only rare code paths emit.
+//! Tests the `tracing` events. Only rare code paths emit them.
 
 use std::fmt::{Debug, Write};
 use std::sync::{Mutex, Once};
@@ -82,12 +82,13 @@ fn record() {
     SET.call_once(|| tracing::subscriber::set_global_default(Recorder).expect("there is no other"));
 }
 
-/// Waits until this pipeline has emitted `events` events, because only a join waits for them.
+/// Waits until this pipeline has emitted `events` trace events. They are delivered asynchronously, and only a
+/// join flushes them.
 fn until_recorded(pipeline: &str, events: usize) {
     until("it is said", || recorded(pipeline).len() >= events);
 }
 
-/// Returns the events of this pipeline.
+/// Returns the trace events of this pipeline.
 fn recorded(pipeline: &str) -> Vec<String> {
     let recorded = RECORDED.lock().expect("not poisoned");
     let name = format!(" pipeline={pipeline}");

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// The minimum speed of a wait's clock, so that a hung test still times out on a busy machine.
+/// The minimum rate at which a timeout's clock advances, so that a hung test still times out on a busy
+/// machine.
 const MIN_SPEED: f64 = 0.05;
 
 /// Sums over all living threads.
@@ -16,7 +17,7 @@ pub(crate) struct Activity {
     queued: Duration,
     /// Whether a thread waits for a disk.
     waits_for_disk: bool,
-    /// Whether the OS doesn't provide these figures.
+    /// True if the OS doesn't provide these statistics.
     unknown: bool,
 }
 
@@ -28,7 +29,7 @@ impl Activity {
         sum
     }
 
-    /// Adds the threads of a process and of its children. Returns false if the OS has no figures for them.
+    /// Adds the threads of a process and of its children. Returns false if the OS has no statistics for them.
     fn add_process(&mut self, process: &Path) -> bool {
         let Ok(threads) = fs::read_dir(process.join("task")) else { return false };
         let mut known = false;
@@ -50,7 +51,7 @@ impl Activity {
         known
     }
 
-    /// Returns the part of the time since `before` in which the threads could make progress.
+    /// Returns the fraction of the time since `before` in which the threads could make progress.
     pub(crate) fn share_of(&self, passed: Duration, before: &Self) -> Duration {
         if self.waits_for_disk || self.unknown {
             return passed.mul_f64(MIN_SPEED);
@@ -58,7 +59,7 @@ impl Activity {
         // The times of a thread that has ended are missing from the sum.
         let ran = self.ran.saturating_sub(before.ran).as_secs_f64();
         let queued = self.queued.saturating_sub(before.queued).as_secs_f64();
-        // While all threads sleep, the short times of the waits themselves must not count.
+        // If all threads are asleep, the little CPU time that polling uses must not count as activity.
         let asleep = 0.1 * passed.as_secs_f64();
         passed.mul_f64((1.0 - queued / (ran + queued).max(asleep)).max(MIN_SPEED))
     }

@@ -1,4 +1,5 @@
-//! What the project's tests and benchmarks share. It has no dependencies, because every example builds it.
+//! Helpers that the project's tests and benchmarks share. This crate has no dependencies, because every
+//! example builds it.
 #![forbid(unsafe_code)]
 
 mod activity;

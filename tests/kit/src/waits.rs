@@ -1,8 +1,8 @@
 //! Timeouts for tests that expire only when nothing makes progress, however busy the machine is.
 //!
-//! A wait has a limit of one minute, but counts only the time in which the test could make progress. While
-//! its threads, or those of the processes that it started, queue for a processor or wait for a disk, the
-//! clock almost stops.
+//! A wait has a limit of one minute, but counts only the time in which the test could make progress. The
+//! clock almost stops while threads of the test or of its child processes are waiting for a CPU or for disk
+//! I/O.
 
 use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,16 +12,17 @@ use std::time::{Duration, Instant};
 
 use crate::activity::Activity;
 
-/// A timeout for calls that need one and must not reach it. [`within`] fails the test long before.
+/// A timeout for calls that require one, but should never time out. [`within`] fails a hung test long before
+/// this timeout expires.
 pub const LONG: Duration = Duration::from_secs(3_600);
 
 /// How long a test may take without progress.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Reports that this machine can't run a test, which the caller then leaves out.
+/// Reports that this machine can't run a test, which the caller then skips.
 ///
 /// # Panics
-/// In the gate, which sets `NO_SKIPS`: there, a test that can't run fails.
+/// If `NO_SKIPS` is set, as it is in the CI gate. A test that can't run must fail in that case.
 #[track_caller]
 pub fn skip(reason: &str) {
     assert!(std::env::var_os("NO_SKIPS").is_none(), "this test can't run, and NO_SKIPS is set: {reason}");
@@ -33,7 +34,7 @@ pub struct Patience {
     limit: Duration,
     counted: Duration,
     looked: Instant,
-    /// The activity at the last check. The first reading comes late, because most waits are short.
+    /// The activity at the last check. The first reading is delayed, because most waits are short.
     before: Option<Activity>,
 }
 
@@ -56,7 +57,7 @@ impl Patience {
         let step = self.limit / 60;
         if passed >= step {
             let now = Activity::now();
-            // If the process was stopped for an hour, it couldn't make progress in that hour.
+            // If the process was suspended, it couldn't make progress, so that time must not count.
             if let Some(before) = &self.before {
                 self.counted += now.share_of(passed.min(2 * step), before);
             }
@@ -78,13 +79,12 @@ impl Patience {
 /// Runs a scenario on a thread of its own and returns its result.
 ///
 /// # Panics
-/// If the scenario panics or hangs. The thread of a scenario that hangs is left alone, and the other tests
-/// continue.
+/// If the scenario panics or hangs. A hung scenario's thread is leaked, and the other tests continue.
 #[track_caller]
 pub fn within<T: Send + 'static>(what: &str, scenario: impl FnOnce() -> T + Send + 'static) -> T {
     let (done, finished) = mpsc::channel();
     let thread = thread::spawn(move || {
-        // After a hang, which has been reported, nobody receives this.
+        // If the scenario hung, the test has already failed, and the receiver is gone.
         _ = done.send(scenario());
     });
     let mut patience = Patience::default();

@@ -29,7 +29,8 @@ fn a_log_that_reports_its_own_drops_goes_on() {
         let has_opened = Arc::clone(&is_open);
         log_by(move |line| {
             // Reports are emitted when the ring is full, and each dropped report doubles the delay before the
-            // next report. So once the stage is running, publish reports with a blocking call.
+            // next report. Once the stage is running, the test therefore publishes reports with a blocking
+            // call.
             if has_opened.get().is_some() && line.contains("dropped=") {
                 _ = producer.publish(|event| line.clone_into(event));
             } else {

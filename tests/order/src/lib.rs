@@ -84,7 +84,7 @@ impl<const STAGES: usize> Witness<STAGES> {
     }
 
     /// Checks one event and the marks that the upstream stages have left in it.
-    // Compiled once, not once for each of hundreds of stages.
+    // This is a separate function so that it isn't compiled again for each of hundreds of stages.
     #[inline(never)]
     fn check_event<const UPSTREAMS: usize>(
         &mut self,
@@ -124,7 +124,7 @@ fn send_all<E: MarkedEvent>(batch: Batch<'_, E>, by: usize, first: i64) {
     batch.zip(first..).for_each(|(event, number)| event.send(by, number));
 }
 
-/// Publishes `$events` events, mostly one by one and sometimes a few together.
+/// Publishes `$events` events, mostly one by one and sometimes in small batches.
 macro_rules! send {
     ($producer:expr, $by:expr, $events:expr) => {{
         let several = $producer.ring_size().min(7) as i64;
@@ -250,7 +250,7 @@ macro_rules! chain {
 /// Runs one pipeline at a time, because two spinning pipelines would compete for cores.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Runs a graph with one wait strategy in each ring, with one producer and with several.
+/// Runs a graph with the given wait strategy for each ring size, both with one producer and with several.
 macro_rules! rings {
     ($graph:ident, $wait:expr) => {
         let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,5 @@
-//! Random operations of producers against a model of the ring, and random topologies.
+//! Property tests. They compare random producer operations with a model of the ring, and run random
+//! topologies.
 //!
 //! `PROPTEST_CASES=10000 cargo test -p random` tries more cases.
 #![cfg(test)]

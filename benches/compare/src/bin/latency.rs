@@ -4,9 +4,9 @@
 //!   `PingPongSequencedLatencyTest` does.
 //! - `latency CONTENDER load RATE SECONDS [WAIT]` measures an open loop.
 //!
-//! The last line of the output is JSON, with times in nanoseconds. The exit code is 1 if the contender can't
-//! do this or its result was wrong, and 2 if the arguments are wrong. `latency --list` prints a line
-//! `CONTENDER KIND` for each pair.
+//! The last line of the output is JSON, with times in nanoseconds. The exit code is 1 if the contender
+//! doesn't support the measurement or its result was wrong, and 2 if the arguments are wrong. `latency
+//! --list` prints a line `CONTENDER KIND` for each pair.
 
 use std::process::ExitCode;
 

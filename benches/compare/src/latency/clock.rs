@@ -8,7 +8,8 @@ pub(super) fn now(clock: &Clock) -> i64 {
     clock.delta_as_nanos(0, clock.raw()) as i64
 }
 
-/// Returns how long it takes to read the clock, in nanoseconds: the best of ten means of 10,000 reads.
+/// Returns how long it takes to read the clock, in nanoseconds. This is the best of ten runs, each averaged
+/// over 10,000 reads.
 #[must_use]
 pub fn cost() -> f64 {
     const READS: i64 = 10_000;

@@ -1,6 +1,6 @@
 //! A link for each contender, which passes numbers from one thread to a stage on another.
 //!
-//! Every sender is boxed, so that a stage can own the sender of the ring that leads back to it.
+//! Every sender is boxed, so that a stage can own the sender of the return ring.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

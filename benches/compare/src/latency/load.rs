@@ -9,8 +9,8 @@ use quanta::Clock;
 use super::links::Link;
 use super::{Latencies, clock};
 
-/// Returns the latencies of `rate` events a second in nanoseconds, for this many seconds. The first tenth of
-/// a second isn't counted.
+/// Sends `rate` events per second for this many seconds, and returns their latencies in nanoseconds. The
+/// first tenth of a second isn't counted.
 ///
 /// # Errors
 /// Returns an error message if the contender changes the order of the events.

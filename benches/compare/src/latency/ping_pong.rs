@@ -7,7 +7,7 @@
 //! would vary by a third from day to day.
 //!
 //! The pause is the expected interval between two pings. A longer round trip delays later pings, and
-//! HdrHistogram's correction adds their latencies.
+//! HdrHistogram's correction for coordinated omission adds samples for those pings.
 
 use std::hint;
 use std::sync::mpsc::channel;

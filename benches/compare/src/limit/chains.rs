@@ -50,7 +50,7 @@ pub(super) fn pipeline<P: Pause>(events: i64, pause: P) -> Outcome {
     checked(sum, kept_below(events), begun, Some(ended))
 }
 
-/// Two stages side by side, and a third that needs the results of both.
+/// Two stages in parallel, and a third that needs the results of both.
 pub(super) fn diamond<P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, SMALL>::new(FizzBuzz::default());
     let slots = &slots;
@@ -87,7 +87,7 @@ pub(super) fn diamond<P: Pause>(events: i64, pause: P) -> Outcome {
     checked(count, fizz_buzzes_below(events), begun, Some(ended))
 }
 
-/// Three stages side by side, each with its own result.
+/// Three stages in parallel, each with its own result.
 pub(super) fn multicast<P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, SMALL>::new(Value::default());
     let [published, added, subtracted, anded] = [(); 4].map(|()| Cursor::default());

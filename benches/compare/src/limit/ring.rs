@@ -111,8 +111,8 @@ impl<E: Copy, const N: usize> Slots<E, N> {
         gate: &'a Cursor,
         pause: P,
     ) -> Writer<'a, E, N, P> {
-        // `black_box` hides the start from the compiler, which would otherwise use one counter for the
-        // sequence and the caller's values.
+        // `black_box` hides the initial sequence from the compiler. Otherwise the compiler would merge the
+        // sequence and the caller's values into one counter.
         Writer { slots: self, first: self.at(0), cursor, gate, next: black_box(0), limit: N as i64, pause }
     }
 
@@ -212,7 +212,7 @@ pub(crate) struct Writer<'a, E, const N: usize, P> {
 }
 
 impl<E: Copy, const N: usize, P: Pause> Writer<'_, E, N, P> {
-    /// Publishes `BATCH` events together, as soon as there is room. `write` gets each slot and its place in
+    /// Publishes `BATCH` events together, as soon as there is room. `write` gets each slot and its index in
     /// the batch.
     ///
     /// # Safety
@@ -226,7 +226,7 @@ impl<E: Copy, const N: usize, P: Pause> Writer<'_, E, N, P> {
         self.slots.fetch_ahead::<BATCH>(self.next);
         let index = self.next as usize & (N - 1);
         if size_of::<E>() == 0 || index + BATCH as usize <= N {
-            // SAFETY: the index stays below the end of the ring, and events without a size need no slot.
+            // SAFETY: the index stays below the end of the ring, and zero-sized events need no slot.
             (0..BATCH).for_each(|place| write(unsafe { self.first.add(index + place as usize) }, place));
         } else {
             (0..BATCH).for_each(|place| write(self.slots.at(self.next + place), place));

@@ -71,7 +71,7 @@ unsafe fn call<E: Copy, const N: usize, const BATCH: i64, P: Pause>(
     let mut writer = slots.writer(published, folded, pause);
     let whole = events - events % BATCH;
     for from in (0..whole).step_by(BATCH as usize) {
-        // SAFETY: the caller promises what `publish` asks for.
+        // SAFETY: the caller upholds the requirements of `publish`.
         unsafe { writer.publish::<BATCH>(|event, place| write(&mut *event, from + place)) };
     }
     for value in whole..events {

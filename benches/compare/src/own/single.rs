@@ -1,4 +1,5 @@
-//! One producer and one stage: pinned, with a poller, with a translator, and without content.
+//! Shapes with one producer and one stage: with pinned threads, with a poller, with a translator, and with
+//! empty events.
 
 use std::sync::atomic::AtomicI64;
 use std::thread;

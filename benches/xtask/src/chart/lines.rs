@@ -17,7 +17,7 @@ pub(crate) struct Lines<'a> {
     pub(crate) up: &'a str,
     /// Formats a value.
     pub(crate) shown: fn(f64) -> String,
-    /// The labels of the axis, with their distances from its start in any unit.
+    /// The axis labels, each with its position along the axis in arbitrary units.
     pub(crate) along: &'a [(f64, String)],
     pub(crate) lines: &'a [Line],
 }

@@ -1,4 +1,4 @@
-//! The project's aims, and whether the figures meet them.
+//! The project's performance targets, and whether the results meet them.
 
 use super::ratios::{of_peer, readings, shown};
 use super::{head, row};
@@ -69,8 +69,8 @@ fn is_met(ratio: Ratio, wanted: f64) -> bool {
     ratio.best >= wanted && ratio.median >= wanted / 2.0
 }
 
-/// The targets that are met against a yielding disruptor-rs but missed against a spinning one, which its
-/// users may choose.
+/// The targets that are met against disruptor-rs with a yielding wait strategy, but missed if it spins. Its
+/// users may choose either strategy.
 fn missed_by_spinning(section: &Section) -> String {
     let missed = THROUGHPUT.iter().filter_map(|aim| {
         let own = readings(section, aim.shape, 0, OWN);

@@ -5,7 +5,7 @@ use crate::figures::{Reading, Section};
 use crate::statistics::{Ratio, better};
 use crate::text::number;
 
-/// The readings of one contender, with the wait that its name says.
+/// The readings of one contender, with the wait strategy that its name implies.
 pub(super) fn readings(section: &Section, group: &str, value: u64, contender: &str) -> Vec<Reading> {
     let mut all = section.series.iter();
     let found = all.find(|series| {

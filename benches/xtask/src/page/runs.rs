@@ -1,4 +1,4 @@
-//! The runs of `cargo xtask bench` that the figures come from. Tables name a run by its letter.
+//! The runs of `cargo xtask bench` that produced the results. Tables refer to each run by a letter.
 
 use super::{head, row};
 use crate::figures::{Conditions, Figures, Machine, Section};
@@ -19,7 +19,7 @@ const SETUP: [(&str, Fact); 3] = [
     ("LMAX", |machine| machine.lmax.clone().unwrap_or_else(|| "without LMAX Disruptor".to_owned())),
 ];
 
-/// One start of the harness: what it measured, and under what conditions.
+/// One run of the harness: what it measured, and under what conditions.
 struct Run<'a> {
     measured: String,
     conditions: &'a Conditions,
@@ -164,7 +164,7 @@ fn numbered(of_run: Vec<String>, notes: &mut Vec<String>) -> String {
     numbers.collect::<Vec<_>>().join(", ")
 }
 
-/// A warning, if other processes or other virtual machines took part of the processor.
+/// A warning, if other processes or other virtual machines used a significant share of the CPU.
 pub(super) fn disturbance(conditions: &Conditions) -> Option<String> {
     let others = &conditions.others;
     let mut causes = Vec::new();

@@ -53,7 +53,7 @@ fn latencies(contender: &str, percent: Option<u32>, p50: f64) -> LatencySeries {
     }
 }
 
-/// Figures with a peer that is too slow, one that is wrong, and one that takes no part.
+/// Results with one peer that times out, one that returns a wrong result, and one that wasn't run.
 fn figures() -> Figures {
     let mut collapsed = series("diamond", 0, "disruptor-rs", [0.0; 3]);
     collapsed.rounds = vec![Reading::Below(0.45), Reading::Below(0.45), Reading::Skipped];

@@ -32,8 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
   disruptor cluster demo
   disruptor cluster demo --nats-server ~/bin/nats-server --port 9001
 
-The cluster has a `quorum` pipeline `orders`. Kill any of its processes to see a failover: it restarts \
-after 10 s. Ctrl-C stops all of them, and the data is kept for the next run.")]
+The cluster has a `quorum` pipeline `orders`. Kill any process to see a failover. A killed process restarts \
+after 10 s. Ctrl-C stops all processes, and the data is kept for the next run.")]
 pub(crate) struct Demo {
     /// The nats-server binary
     #[arg(long, value_name = "PATH", env = "NATS_SERVER", hide_env_values = true)]
@@ -174,8 +174,8 @@ fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A process group that exits when this program exits. A signal handler can't catch SIGKILL, so the group's
-/// leader is a shell that waits for a pipe from this program to close.
+/// A process group that exits when this program exits. A signal handler can't catch SIGKILL, so a shell acts
+/// as the group's leader. The shell waits until its pipe from this program closes.
 struct Group(Child);
 
 impl Group {

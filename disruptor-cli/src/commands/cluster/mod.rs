@@ -30,7 +30,7 @@ pub(crate) enum Cluster {
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster promote orders
 
-The current leader finishes what it has accepted, so nothing is lost.")]
+The current leader first commits the events that it has accepted, so none are lost.")]
     Promote {
         /// The name of the pipeline
         pipeline: String,
@@ -39,7 +39,7 @@ The current leader finishes what it has accepted, so nothing is lost.")]
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.1:8080 cluster replicate orders
 
-Run this against the server that has the pipeline. Or set `consistency` in a file, and apply that.")]
+Run this against the server that has the pipeline. Or set `consistency` with `pipeline apply`.")]
     Replicate {
         /// The name of the pipeline
         pipeline: String,
@@ -51,7 +51,7 @@ Run this against the server that has the pipeline. Or set `consistency` in a fil
     #[command(after_help = "Example:
   disruptor --url http://10.0.0.2:8080 cluster resolve orders
 
-Use it only when an alert asks for it: events that exist only on other servers are removed.")]
+Run this only when an alert tells you to. Events that the target server lacks are removed.")]
     Resolve {
         /// The name of the pipeline
         pipeline: String,
@@ -97,7 +97,7 @@ impl Cluster {
                     Error::Refused(refusal)
                         if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
                     {
-                        Failure::usage("the definition has secrets")
+                        Failure::usage("the definition contains secrets")
                             .help("set `consistency` in its file, and run `disruptor pipeline apply FILE`")
                     }
                     _ => error.into(),
@@ -108,7 +108,9 @@ impl Cluster {
             }
             Self::Resolve { pipeline } => {
                 let node = client()?.pipeline(&pipeline).resolve()?.node;
-                anstream::eprintln!("`{pipeline}` resumes with the events of `{node}`, which leads it");
+                anstream::eprintln!(
+                    "`{pipeline}` is now led by `{node}`, and resumes with that server's events"
+                );
             }
             Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {
@@ -116,7 +118,9 @@ impl Cluster {
             }
             Self::Leave => {
                 let node = client()?.leave_cluster()?.node;
-                anstream::eprintln!("`{node}` has left, and its pipelines have other leaders");
+                anstream::eprintln!(
+                    "`{node}` has left the cluster, and other servers now lead its pipelines"
+                );
             }
         }
         Ok(())

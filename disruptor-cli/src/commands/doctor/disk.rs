@@ -21,7 +21,7 @@ pub(super) fn inspect(data: &Path) -> Result<[Finding; 2], Failure> {
     let directory = data.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     let failed = |error: &dyn std::fmt::Display| {
         let text = format!("cannot write to {}: {error}", directory.display());
-        Failure::new(Code::Failed, text).help("name the server's directory with `--data`")
+        Failure::new(Code::Failed, text).help("specify the server's data directory with `--data`")
     };
     let system = statfs(directory).map_err(|error| failed(&error))?;
     let free = system.f_bavail.saturating_mul(u64::try_from(system.f_bsize).unwrap_or(0));
@@ -34,8 +34,8 @@ pub(super) fn inspect(data: &Path) -> Result<[Finding; 2], Failure> {
     }
     let (middle, worst) = measure(directory).map_err(|error| failed(&error))?;
     let found = format!("{} for a sync, 1 in 100 {}", duration(middle), duration(worst));
-    let advice = "a publisher waits this long for each ack: choose a disk with a write cache that survives a \
-                  power cut, and publish many events in a request";
+    let advice = "every ack waits this long for the disk: use a disk with a power-safe write cache, and \
+                  publish in batches";
     Ok([space, Finding::new("disk", found).advise(middle > 0.002, advice)])
 }
 

@@ -68,8 +68,8 @@ pub(super) fn inspect(root: &Path) -> Vec<Finding> {
 fn limits() -> [Finding; 2] {
     let files = getrlimit(Resource::Nofile).current;
     let found = files.map_or_else(|| "no limit".to_owned(), |files| files.to_string());
-    let advice = "a server with 10,000 connections needs more: `ulimit -n 65536`, or `LimitNOFILE=65536` in \
-                  the systemd unit";
+    let advice = "a server with 10,000 connections needs more open files: `ulimit -n 65536`, or \
+                  `LimitNOFILE=65536` in the systemd unit";
     let files =
         Finding::new("open files", found).advise(files.is_some_and(|files| files < MIN_OPEN_FILES), advice);
     let priority = getrlimit(Resource::Rtprio).current.unwrap_or(99);

@@ -16,7 +16,7 @@ use crate::output::show;
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  disruptor doctor --data /var/lib/disruptor
 
-It measures for a second, and changes nothing.")]
+The checks take about a second, and change nothing.")]
 pub(crate) struct Doctor {
     /// The data directory, whose disk is measured
     #[arg(long, value_name = "DIR", default_value = "data")]

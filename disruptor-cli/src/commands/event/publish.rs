@@ -219,7 +219,8 @@ impl Publish {
                 failure.stored += total;
                 if may_be_stored {
                     let text =
-                        "the last events may have been published; with `--id`, it is safe to repeat this";
+                        "the last events may have been published; with `--id`, it is safe to rerun the \
+                         command";
                     failure = failure.help(text);
                 }
                 failure

@@ -84,7 +84,7 @@ impl Read {
                 Err(_) => {
                     let text = format!("`--from` can't be `{from}`");
                     return Err(Failure::usage(text)
-                        .help("name a sequence such as `41`, `live`, or `-10` for the last ten events"));
+                        .help("pass a sequence such as `41`, `live`, or `-10` for the last ten events"));
                 }
             },
         };

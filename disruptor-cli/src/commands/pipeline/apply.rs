@@ -170,7 +170,7 @@ impl Apply {
                         .collect();
                     if !lost.is_empty() {
                         let question = format!(
-                            "`{name}` loses {}, including the stored position. Change it?",
+                            "this removes {} from `{name}`. A removed stage loses its position. Continue?",
                             lost.join(" and ")
                         );
                         confirm(&question, self.yes)?;

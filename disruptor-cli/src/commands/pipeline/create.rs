@@ -56,7 +56,7 @@ impl Create {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
             // The text is sent unchanged, so that errors have exact columns. An older server may not know the
-            // new name of a key. The definition is then sent again, serialized with the old names.
+            // new name of a key. If so, the definition is sent again, serialized with the old names.
             let created =
                 client.create_from(&text).or_else(|error| match document.get::<api::Definition>() {
                     Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),

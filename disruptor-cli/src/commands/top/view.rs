@@ -11,7 +11,7 @@ use super::Sample;
 use crate::commands::metrics::{Line, Metrics, Pipeline, SERVER, ShownAlert};
 use crate::output::{duration, short};
 
-/// The sort order of the pipelines. Stages stay in the order of the flow.
+/// The sort order of the pipelines. Stages stay in pipeline order.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Order {
     Attention,

@@ -229,7 +229,7 @@ impl Node {
             return Ok(());
         }
         let has_name = hello.node.key == own.key;
-        // A node doesn't claim its name while it is unsure whether another node has taken it.
+        // A node doesn't claim its name until it has verified that no other node is using the name.
         if matches!(self.standing, Standing::Refused | Standing::Left)
             || (self.standing == Standing::Dropped && has_name)
         {

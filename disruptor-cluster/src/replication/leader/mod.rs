@@ -123,8 +123,8 @@ struct Leading<'a> {
     /// When JetStream last responded, and any error since then.
     contact: Instant,
     last_error: Option<String>,
-    /// A probe sent while idle. It requests the log's last record number, and is paired with the lowest valid
-    /// result.
+    /// A probe that is sent while the leader is idle, and that requests the log's last record number. The
+    /// lowest valid result is stored with it.
     probe: Option<(LocalBoxFuture<'a, Result<u64, Error>>, u64)>,
     backlog: Backlog,
     downloads: Downloads,
@@ -212,7 +212,7 @@ impl Node {
         };
         let result = leading.run().await;
         let stored = leading.store().await;
-        // A full disk must not keep a node from stopping.
+        // A full disk must not prevent a node from stopping.
         match leading.end {
             Some(End { then: Next::Stop, .. }) => Ok(Next::Stop),
             _ => result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) }),

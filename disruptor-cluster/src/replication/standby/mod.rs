@@ -69,7 +69,7 @@ struct Standby<'a> {
     acked: (Instant, Ack),
     problem: Option<String>,
     opened: Instant,
-    /// When the checkpoint was stored, and its epoch, term and rank.
+    /// When the checkpoint was stored, and the checkpoint's epoch, term and rank.
     stored: (Instant, (u64, u64, Ballot)),
     /// Whether records have arrived since the checkpoint was stored.
     is_unsaved: bool,
@@ -123,7 +123,7 @@ impl Node {
         };
         let result = standby.run().await;
         let stored = standby.store();
-        // A full disk must not keep a node from stopping.
+        // A full disk must not prevent a node from stopping.
         result.and_then(|next| if next == Next::Stop { Ok(next) } else { stored.map(|()| next) })
     }
 }

@@ -39,8 +39,8 @@ pub(super) struct Takeover {
     pub(super) has_won: bool,
     /// Whether the last attempt failed because too few replicas responded.
     pub(super) is_blocked: bool,
-    /// Whether only this node can lead: the leader has handed over to it, or it was the leader before a
-    /// restart.
+    /// Whether this node is the designated leader. That is the case if the previous leader has handed over to
+    /// it, or if it was the leader before a restart.
     is_due: bool,
     /// When the leader's last heartbeat arrived. Log records aren't used as a sign of life, because they may
     /// be read long after they were written.
@@ -108,7 +108,7 @@ impl Standby<'_> {
         not_before.max(if is_at_once { heard } else { heard + self.node.lease() })
     }
 
-    /// Stands for election, if this node may. Returns whether it won.
+    /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
         if !self.node.can_lead() {
             self.takeover.not_before = Instant::now() + RETRY_DELAY;
@@ -210,7 +210,7 @@ impl Standby<'_> {
         Ok((last, if let Entry::Record(stored) = entry { Some(stored.stamp) } else { None }))
     }
 
-    /// Decides from the poll whether to stand, and reports any obstacle.
+    /// Decides from the poll whether to stand for election, and reports the reason if it can't.
     fn may_stand(
         &mut self,
         candidate: &Candidate,
@@ -226,8 +226,8 @@ impl Standby<'_> {
             match last.generation.cmp(&place.ballot().generation) {
                 // An operator has chosen another history, so this replica's list of voters is obsolete.
                 Ordering::Greater => true,
-                // With fewer than three voters, only the log can show that others have continued without this
-                // replica.
+                // With fewer than three voters, only the log can show that other nodes have continued without
+                // this replica.
                 Ordering::Equal => is_ahead && candidate.voters.len() < MIN_QUORUM_VOTERS,
                 Ordering::Less => false,
             }

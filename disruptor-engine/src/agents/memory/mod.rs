@@ -27,7 +27,7 @@ pub(super) struct Ring<M: MessageType> {
     producer: Mutex<DynamicProducer<M, Many>>,
     pub(super) monitor: Monitor,
     pub(super) notes: Arc<Notes>,
-    /// Dropping this closes the ring. The ring has no threads of its own, so the drop doesn't block.
+    /// Dropping this closes the ring. The ring has no threads of its own, so dropping it doesn't block.
     _running: Running<Handlers>,
 }
 
@@ -94,7 +94,7 @@ impl<M: MessageType> Ring<M> {
             matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped)
                 || progress.is_none_or(|it| it.backlog == 0) && agent.outbox() == 0
         };
-        // An idle agent may since have received a message from another agent.
+        // An agent that was idle may have received a message from another agent in the meantime.
         agents.iter().all(|agent| is_done(agent)) && self.monitor.published() == published
     }
 }

@@ -1,5 +1,5 @@
-//! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, which travel
-//! between cores and so should be no larger than the messages.
+//! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, because slots
+//! are transferred between cores and should be as small as possible.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -23,8 +23,8 @@ pub(crate) struct Notes {
     /// The control messages. Their slots in the ring hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
     last_control: AtomicI64,
-    /// Two sequences for each slot: the slot's most recent message that was caused by another message, and
-    /// the root of that message.
+    /// Two sequences for each slot. The first is the slot's most recent message that was caused by another
+    /// message. The second is the root of that message.
     roots: Box<[(AtomicI64, AtomicI64)]>,
     /// The number of messages that were caused by another message.
     followers: AtomicU64,

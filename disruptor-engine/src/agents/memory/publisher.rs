@@ -25,7 +25,7 @@ const LARGEST_BATCH: usize = 1_024;
 pub(crate) struct MemoryPublisher<M: MessageType> {
     producer: DynamicProducer<M, Many>,
     notes: Arc<Notes>,
-    /// The number of messages from one sample to the next: 1 in a slow stream.
+    /// The number of messages from one sample to the next. In a slow stream, every message is sampled.
     interval: u32,
     until_sample: u32,
     last_sample: Duration,

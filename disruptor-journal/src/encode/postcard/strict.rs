@@ -11,8 +11,7 @@ use serde::ser::{self, Serialize};
 
 use crate::encode::Encoder;
 
-/// Self-describing types, which hold a value of any kind and ask the format for its kind when they are
-/// decoded.
+/// Types that can hold any kind of value. They can only be decoded from a self-describing format.
 const ANY: [&str; 5] = [
     "serde_json::value::Value",
     "serde_json::number::Number",
@@ -121,7 +120,7 @@ impl<F: Flavor> Strict<F> {
 struct Fields<'a, F: Flavor> {
     serializer: &'a mut Strict<F>,
     name: &'static str,
-    /// Where a struct was begun, until its first field is written.
+    /// The source location of the call that began the struct. Cleared once the first field is written.
     begun: Option<&'static Location<'static>>,
 }
 
@@ -227,8 +226,8 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
     fn serialize_map(self, length: Option<usize>) -> Result<Elements<'a, F>, Refused> {
         let Some(due) = length else {
             return Err(refused(
-                "a map must know its length before postcard can write it, and the one that \
-                 `#[serde(flatten)]` makes does not: remove the attribute",
+                "a map must know its length before postcard can write it, but `#[serde(flatten)]` creates a \
+                 map of unknown length: remove the attribute",
             ));
         };
         ser::Serializer::serialize_map(&mut self.0, length)?;
@@ -281,7 +280,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
     }
 }
 
-/// The parts of tuples, which postcard stores one after the other.
+/// Implements the serializers for tuple elements, which postcard stores one after the other.
 macro_rules! tuples {
     ($($kind:ident::$part:ident)*) => {$(
         impl<F: Flavor> ser::$kind for Fields<'_, F> {

@@ -1,4 +1,4 @@
-//! Which types survive postcard, and the error messages for the others.
+//! Tests which types survive a round trip through postcard, and the error messages for those that don't.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -122,7 +122,7 @@ impl Serialize for ByHand {
     }
 }
 
-/// Announces one element more than it has.
+/// Reports a length that is one more than its number of elements.
 #[derive(Debug)]
 struct Miscounts;
 

@@ -126,7 +126,7 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
         // The setting `clear` adds a stage that has no handler here.
         let handler = handler.map_or_else(|| code("()", &[]), |handler| code("$0", &[&handler]));
         if context.body.settings.event.is_none() {
-            // A handler without a list shows the event type.
+            // A handler without an argument list determines the event type.
             let template = "let _ = __disruptor::handler($0, __words::another(&$1)).disruptor_by_ref();";
             seen.extend(code(template, &[&ring, &handler]));
         }

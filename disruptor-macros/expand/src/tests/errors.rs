@@ -254,10 +254,10 @@ fn malformed_argument_lists_are_errors() {
     let refused = |list: &str, text: &str| rejects(&format!("event: T; a({list}) = f; < a >"), text, "");
     refused("raw", "expected an argument, found `raw`");
     refused("sequense", "expected an argument, found `sequense`");
-    refused("&raw.id", "a list can't take a part of a field");
+    refused("&raw.id", "an argument list can't name part of a field");
     refused("&[4]", "this is not a field's name");
     refused("&", "a field's name is missing");
-    refused("&[*], &raw", "a list with the batch can't also have `&raw`");
+    refused("&[*], &raw", "a stage that takes the whole batch can't also take `&raw`");
     refused("&5u8", "a field's number can't have a suffix");
     refused("5", "this is not an argument of a handler");
 }
@@ -348,7 +348,7 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
     let bare = |closure: &str| {
         rejects(
             &format!("a = {closure}; < a >"),
-            "`a` has no list, so it only reads the event, but its closure changes it",
+            "`a` has no argument list, so it may only read the event, but its closure modifies the event",
             "list what it writes: `a(&mut field) = …`, or `a(&mut *) = …` for the whole event",
         );
     };
@@ -451,7 +451,7 @@ fn a_thread_limit_that_is_too_low_or_unknown_is_an_error() {
     rejects(
         "threads: 1; b { wait: W }; c { name: \"c\" }; < a -> b -> c >",
         "these stages need at least 3 threads",
-        "starts a thread",
+        "needs its own thread",
     );
     for wrong in ["0", "two", "1 + 1"] {
         rejects(
@@ -487,8 +487,16 @@ fn impossible_pollers_are_errors() {
         rejects(&format!("a {{ poll: {word} }}; < a >"), &text, help);
     }
     rejects("a { poll: end, poll: end }; < a >", "`poll` is given twice", "");
-    rejects("a { poll: end } = f; < a >", "`a` is polled, so it can't have a handler", "pollers.a.poll(…)");
-    rejects("a { poll: end } = |x| f(x); < a >", "`a` is polled, so it can't have a handler", "leave out");
+    rejects(
+        "a { poll: end } = f; < a >",
+        "`a` is a polled stage, so it can't have a handler",
+        "pollers.a.poll(…)",
+    );
+    rejects(
+        "a { poll: end } = |x| f(x); < a >",
+        "`a` is a polled stage, so it can't have a handler",
+        "leave out",
+    );
     for option in [
         "core: 1",
         "batch: 0",
@@ -500,17 +508,17 @@ fn impossible_pollers_are_errors() {
         "shard: |e| e",
     ] {
         let (name, _) = option.split_once(':').expect("an option");
-        let text = format!("`a` is polled, so it can't have the option `{name}`");
+        let text = format!("`a` is a polled stage, so it can't have the option `{name}`");
         rejects(&format!("a {{ poll: end, {option} }}; < a >"), &text, "`poll` and `wait`");
     }
-    rejects("a { poll: end }; < [a; 2] >", "`a` is polled, so it can't be a shard", "write `a`");
+    rejects("a { poll: end }; < [a; 2] >", "`a` is a polled stage, so it can't be a shard", "write `a`");
     for chain in ["< a + b >", "< b + a >", "< b + a -> c >"] {
-        let text = "`a` is polled, so it can't share a thread";
+        let text = "`a` is a polled stage, so it can't share a thread";
         rejects(&format!("a {{ poll: end, wait: w }}; {chain}"), text, "`->`");
     }
-    let text = "a polled stage can't write, but the list of `a` has `&mut x`";
+    let text = "a polled stage can't write, but the argument list of `a` has `&mut x`";
     rejects("event: T; a(&mut x) { poll: end }; < a >", text, "list it as `&x`");
-    let text = "`a` is polled, so its list must be one field or the whole event";
+    let text = "`a` is polled, so its argument list must name one field or the whole event";
     for list in ["", "sequence", "&x, &y", "&x, sequence", "&[*]"] {
         rejects(
             &format!("event: T; a({list}) {{ poll: end }}; < a >"),

@@ -38,7 +38,7 @@ pub(super) fn check(body: &Body, report: &mut Report) {
                 }
             }
             None => {
-                format!("give the closure 3 parameters, or list what it takes: `{name}(&*) = |event| …;`")
+                format!("give the closure 3 parameters, or list its arguments: `{name}(&*) = |event| …;`")
             }
         };
         report.error(handler.parameter_list().unwrap_or_else(|| handler.place()), text, help);

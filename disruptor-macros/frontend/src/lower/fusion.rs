@@ -29,7 +29,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
             report.error(
                 *place,
                 text,
-                format!("put them in a row: `{first_name} + {} + {second_name}`", name(*other)),
+                format!("fuse them in sequence: `{first_name} + {} + {second_name}`", name(*other)),
             );
         } else if let Some(other) = plan.upstreams(*second).iter().find(|other| *other != first) {
             let text = format!(

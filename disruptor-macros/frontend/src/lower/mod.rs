@@ -261,9 +261,9 @@ impl Lowered {
         }
     }
 
-    /// Returns true if a finding is only a consequence of an earlier error. There are two cases. A stage with
-    /// an invalid clause is in no chain, or a stage without a clause has a second conflict. Such a stage may
-    /// just be a half-typed name. `reported` holds the stages that were already reported.
+    /// Returns true if a finding is only a consequence of an earlier error. One case is a stage that has an
+    /// invalid clause and is in no chain. The other is a second conflict for a stage without a clause, which
+    /// may just be a half-typed name. `reported` holds the stages that were already reported.
     fn follows(&self, finding: &Finding, clauses: Clauses<'_>, reported: &mut Vec<StageId>) -> bool {
         for concern in &finding.concerns {
             match concern {

@@ -9,7 +9,7 @@ use super::Lowered;
 pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
     for clause in body.stages.iter().filter(|clause| clause.is_polled()) {
         let name = &clause.name;
-        let driven = format!("`{name}` is polled, so it can't");
+        let driven = format!("`{name}` is a polled stage, so it can't");
         if let Some(handler) = &clause.handler {
             let help = format!("leave out `= …`: the closure of `pollers.{name}.poll(…)` handles its events");
             report.error(handler.place(), format!("{driven} have a handler"), help);
@@ -47,14 +47,15 @@ fn list(clause: &StageClause, report: &mut Report) {
             && access.mode == Mode::Write
         {
             let to_read = Access { mode: Mode::Read, ..access.clone() };
-            let text = format!("a polled stage can't write, but the list of `{name}` has `{access}`");
+            let text =
+                format!("a polled stage can't write, but the argument list of `{name}` has `{access}`");
             report.error(*place, text, format!("list it as `{to_read}`"));
             return;
         }
     }
     let fits = matches!(&args[..], [Arg::Access { access, .. }] if !matches!(access.target, Target::Batch));
     if !fits {
-        let text = format!("`{name}` is polled, so its list must be one field or the whole event");
+        let text = format!("`{name}` is polled, so its argument list must name one field or the whole event");
         let help = format!(
             "write `{name}(&field)`, or `{name}` without a list; the closure of `poll` also gets the \
              sequence and the end of the batch"

@@ -1,4 +1,4 @@
-//! Checks what is known about settings and options before rustc sees them.
+//! Checks settings and options, as far as that is possible without rustc.
 
 use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, EventSetting, Expr, Report, ShardKey, field_name};
 /// Checks `input`, and checks the ring and batch sizes if they are literals. Also checks that an event type

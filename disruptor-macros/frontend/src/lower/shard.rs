@@ -139,7 +139,7 @@ fn clash(clause: &StageClause) -> Option<(Span, String, String)> {
                 "a worker of `{name}` writes `{access}` while the others read the whole event in the \
                  key function"
             );
-            let help = "choose a field as the key that the workers don't write: `shard: &field`";
+            let help = "choose a key field that the workers don't write: `shard: &field`";
             (key.span, text, help.to_owned())
         }),
         ShardKey::Field { name: field, span, .. } => {

@@ -50,8 +50,8 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
             let text = format!("these stages need at least {least} threads");
             let help = format!(
                 "write `threads: {least};`: each worker of a shard and each stage with a `core`, `wait`, \
-                 `batch`, `name` or `timeout` starts a thread, and only the first stage of a thread can wait \
-                 on other threads"
+                 `batch`, `name` or `timeout` needs its own thread. Also, only the first stage of a thread \
+                 can wait on other threads"
             );
             report.error(place, text, help);
             vec![]

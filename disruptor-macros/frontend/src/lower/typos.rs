@@ -42,7 +42,7 @@ pub(crate) fn correct_typos(body: &mut Body, report: &mut Report) {
     }
 }
 
-/// Returns the position of the closest name, or of a name that is a prefix of the written one.
+/// Returns the position of the closest name, or of a name that is a prefix of the written name.
 fn closest(written: &str, names: &[&Ident]) -> Option<usize> {
     let mut texts = vec![];
     for name in names {

@@ -76,7 +76,10 @@ fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
             )
         }
         _ => (
-            format!("`{name}` has no list, so it only reads the event, but its closure changes it"),
+            format!(
+                "`{name}` has no argument list, so it may only read the event, but its closure modifies the \
+                 event"
+            ),
             format!(
                 "list what it writes: `{name}(&mut field) = …`, or `{name}(&mut *) = …` for the whole event"
             ),

@@ -18,7 +18,7 @@ pub(super) fn parse(list: &Group, report: &mut Report) -> Option<Vec<Arg>> {
     let (mut args, mut whole) = (vec![], true);
     for written in written {
         let Some(place) = Location::of(written) else {
-            let text = "this list has a comma without an argument";
+            let text = "this argument list has an extra comma";
             report.error(list.span(), text, "leave out the comma");
             whole = false;
             continue;
@@ -194,7 +194,11 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
                 None => Access { target, mode }.to_string(),
             };
             let help = format!("list `{whole}`, and use its part in the handler");
-            report.error(Location::of(rest).unwrap_or(place), "a list can't take a part of a field", help);
+            report.error(
+                Location::of(rest).unwrap_or(place),
+                "an argument list can't name part of a field",
+                help,
+            );
             None
         }
         [next, ..] => next_argument(next, report),
@@ -214,7 +218,11 @@ fn alone(args: &[Arg], report: &mut Report) -> bool {
     let again = args[batch + 1..].iter().position(is_batch).map(|at| &args[batch + 1 + at]);
     let extra = again.or_else(|| args.iter().find(is_single));
     let Some(Arg::Access { place, access, .. }) = extra else { return true };
-    let text = format!("a list with the batch can't also have `{access}`");
-    report.error(*place, text, "take it from the events in the slice, or leave out the batch");
+    let text = format!("a stage that takes the whole batch can't also take `{access}`");
+    report.error(
+        *place,
+        text,
+        "read it from the events in the slice, or remove the batch from the argument list",
+    );
     false
 }

@@ -185,7 +185,7 @@ impl Text {
         }
     }
 
-    /// Returns true for a wrong arrow that points forward, such as `=>`. It is read as `->`.
+    /// Returns true for a mistyped arrow that points forward, such as `=>`. It is read as `->`.
     fn means_an_arrow(&self, finding: &Finding) -> bool {
         let Some(Concern::Text(range)) = finding.concerns.first() else { return false };
         let sign = self.written[range.clone()].trim();

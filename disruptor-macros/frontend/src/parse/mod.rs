@@ -45,7 +45,7 @@ pub fn parse(input: TokenStream, report: &mut Report) -> Body {
             }
         } else {
             let clause = tokens.clause(report);
-            // A single word without a `;` is half typed and not a stage.
+            // A single word without a `;` is treated as incomplete input, not as a stage.
             if clause.len() > 1 || is_punct(&tokens.all[tokens.at - 1], ';') {
                 clause::parse(&clause, &written_names, &mut body, report);
             }
@@ -72,7 +72,7 @@ pub fn parse(input: TokenStream, report: &mut Report) -> Body {
 #[must_use]
 pub fn is_named(input: &TokenStream) -> bool {
     let is_struct = |token| matches!(token, TokenTree::Ident(word) if word == "struct");
-    // Few declarations contain the word `struct`, so few are parsed twice.
+    // Look for the word `struct` first, so that most declarations aren't parsed twice.
     input.clone().into_iter().any(is_struct) && parse(input.clone(), &mut Report::default()).named.is_some()
 }
 
@@ -207,7 +207,7 @@ impl Tokens {
             chain = find(first + 1..rest.len(), &is_chain).or(chain);
         }
         let clause = rest[..chain.unwrap_or(rest.len())].to_vec();
-        // An unfinished value has an error of its own.
+        // An unfinished value is reported separately.
         let is_finished = clause.last().is_none_or(|last| !clause::is_operator(last));
         if !chain::is_outside(&clause) && is_finished {
             let name = &clause[0];

@@ -11,7 +11,7 @@ use super::clause::{is_operator, is_path};
 /// clause ends and where the next clause begins.
 pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize, usize)> {
     let [TokenTree::Ident(name), sign, ..] = clause else { return None };
-    // A single word before another clause is half typed.
+    // A single word before another clause is treated as incomplete input.
     if settings::find(SETTINGS, &name.to_string()).is_none()
         && !is_keyword(name)
         && (matches!(sign, TokenTree::Ident(_)) && clause.len() > 2 && is_lone(clause, 2, ':')
@@ -48,7 +48,7 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
                     .is_some_and(|at| is_type(&clause[value..at]));
             stage(clause, value, is_event || is_typed)
         }
-        // No closure contains `x = y.field = z`, so `field = z` is the next clause.
+        // Valid code doesn't contain `x = y.field = z`, so `field = z` must be the next clause.
         None => behind_bars.and_then(|from| {
             let first = find(from..clause.len(), &|at| is_lone(clause, at, '='))?;
             find(first + 2..clause.len(), &|at| is_punct(&clause[at - 1], '.') && is_stage(clause, at, false))
@@ -61,7 +61,7 @@ pub(super) fn clause(clause: &[TokenTree], report: &mut Report) -> Option<(usize
         report.error(before.span(), text, "write `;` instead of `,`");
         return Some((next - 1, next));
     }
-    // An unfinished value has an error of its own.
+    // An unfinished value is reported separately.
     if is_operator(before) {
         return Some((next, next));
     }

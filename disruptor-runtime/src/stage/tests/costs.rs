@@ -99,7 +99,7 @@ pub(super) fn handled(memory: &Counted, word: usize, wait: impl Wait, barrier: i
 /// Guards against a defect of LMAX and badbatch. With several producers, their downstream stages repeat the
 /// slot-by-slot search for published events.
 ///
-/// If this crate had that defect, downstream stages would read the producers' words.
+/// If this crate also repeated the search, downstream stages would read the producers' words.
 #[test]
 fn only_first_stages_read_what_several_producers_have_published() {
     let memory = Counted::new();
@@ -119,8 +119,8 @@ fn only_first_stages_read_what_several_producers_have_published() {
 
 /// Guards against a defect of badbatch, which loads flags six times per batch while events are flowing.
 ///
-/// If this crate had that defect, the loop would read the pipeline's state for each batch. (The loop does
-/// read the state once after a batch that leaves known events unhandled, because it must see a halt before it
+/// If this crate did the same, the loop would read the pipeline's state for each batch. (The loop does read
+/// the state once after a batch that leaves known events unhandled, because it must see a halt before it
 /// handles the rest.)
 #[test]
 fn no_flag_is_read_while_events_flow() {

@@ -1,5 +1,5 @@
-//! Tests that a stage rests after small batches of a dense stream, if its wait allows it. A simulated clock
-//! sets how dense the stream is.
+//! Tests that a stage pauses after small batches of a dense stream, if its wait strategy allows pauses. A
+//! simulated clock sets how dense the stream is.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::wait::restless::Restless;
 use crate::wait::{BusySpin, PhasedBackoff, Wait};
 
 /// The number of turns, each of 32 batches. The first turn isn't timed. The second turn starts a trial of six
-/// turns, which alternate between running without and with rests.
+/// turns, which alternate between running without and with pauses.
 const TURNS: i64 = 8;
 const BATCHES: i64 = 32 * TURNS;
 const RESTS: u64 = 32 * 3;
@@ -47,8 +47,8 @@ impl<const FIRST: bool> Barrier<Counted> for Batches<FIRST> {
     fn signals(&self, _: &Counted, _: Sequence, _: &mut Visit<'_>) {}
 }
 
-/// Returns how often a stage with this wait strategy rests while it handles these batches. `turn` is the
-/// simulated duration of each turn.
+/// Returns how many times a stage with this wait strategy pauses while it handles these batches. `turn` is
+/// the simulated duration of each turn.
 fn rests<const FIRST: bool>(turn: Duration, wait: impl Wait, batches: &Batches<FIRST>) -> u64 {
     let memory = Counted::new();
     PRETENDED_TURN.set(Some(turn));
@@ -79,7 +79,7 @@ fn stage_never_rests_if_its_wait_forbids_it() {
 fn stage_does_not_rest_after_a_batch_that_it_waited_for_or_that_fills_the_ring() {
     assert_eq!(rests(DENSE, BusySpin, &Batches::<false> { size: 4, at_once: false }), 0);
     // If a batch is as large as the ring or as the stage's batch limit, more events may be waiting, so the
-    // stage doesn't rest.
+    // stage doesn't pause.
     assert_eq!(rests(DENSE, BusySpin, &Batches::<false> { size: 8, at_once: true }), 0);
 }
 

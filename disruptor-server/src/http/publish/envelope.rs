@@ -153,8 +153,8 @@ impl Envelope {
     }
 
     /// Publishes events in chunks of `max_events`, and adds each chunk to `sent`. `before` is the number of
-    /// earlier events in the request. `next` describes what follows these events, and is `None` at the end of
-    /// the request. The caller holds the [claim](Self::claim).
+    /// earlier events in the request. `next` says whether more events follow, and is `None` at the end of the
+    /// request. The caller holds the [claim](Self::claim).
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,

@@ -304,7 +304,7 @@ async fn store(
     if let Some(stage) = until {
         check_stage(hosted, stage)?;
         if events.len() > 1 {
-            let detail = format!("`until` needs one event, and the request has {}", events.len());
+            let detail = format!("`until` needs exactly one event, but the request has {}", events.len());
             return Err(Failure::bad_request(detail).help("send them one by one, or leave `until` out"));
         }
     }

@@ -69,7 +69,7 @@ pub(super) struct ReadQuery {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "this is only the schema of a header")]
 struct ReadHeaders {
-    /// The same as `last_event_id` in the query, which it overrides.
+    /// Like the query parameter `last_event_id`. The header takes precedence.
     #[param(rename = "Last-Event-ID", required = false, inline)]
     last_event_id: Option<EventId>,
 }
@@ -128,7 +128,7 @@ pub(super) async fn read(
         Ok(_) => Frame::Nothing,
         Err(rejection) if headers.contains_key(SEC_WEBSOCKET_KEY) => {
             return Err(Failure::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text()))
-                .help("a proxy must use HTTP/1.1, and pass the headers Upgrade and Connection on"));
+                .help("a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"));
         }
         Err(_) if accepts(&headers, "text/event-stream") => Frame::ServerSent,
         Err(_) => Frame::Lines,
@@ -167,8 +167,8 @@ pub(super) async fn read(
         resume.time = resume.time.or_else(|| hosted.time_of(before));
     }
     let (media, body) = if frame == Frame::ServerSent {
-        // Don't send the id of an event that doesn't exist yet, because on resuming it would seem to come
-        // from another pipeline.
+        // Don't send the id of an event that doesn't exist yet, because when the client resumes, that id
+        // would appear to belong to another pipeline.
         let greeting = (last.is_none() && before < stream.committed()).then(|| id_block(resume));
         ("text/event-stream", body(reading, frame, greeting, Some(":\n\n")))
     } else {

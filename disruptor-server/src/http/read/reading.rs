@@ -330,8 +330,8 @@ impl Reading {
         }
         match error {
             None => End::Closed,
-            // Only a follower's response may end without an error. Any other reader would wrongly assume that
-            // it had received all events.
+            // If the stream closes, only a follower's response may end without an error. Any other reader
+            // would wrongly assume that it had received all events.
             Some(ConsumeError::Closed { .. }) if self.until.is_none() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),

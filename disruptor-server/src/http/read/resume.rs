@@ -48,7 +48,7 @@ impl FromStr for LastEvent {
         parse().ok_or_else(|| {
             Failure::bad_request("the last event's id must be a sequence, or SEQUENCE@TIME")
                 .code(Code::InvalidParameter)
-                .help("take both from the event, such as 41@2026-12-20T21:39:00.123456789Z")
+                .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")
         })
     }
 }

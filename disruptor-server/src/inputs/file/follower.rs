@@ -220,7 +220,8 @@ impl Follower {
             let (name, has_left) = (&earlier.name, known.id != earlier.id || known.is_gone);
             let is_truncated = has_left && listed.contains(&earlier.id);
             if is_truncated {
-                let window = "lines written just before that are lost unless a copy has them";
+                let window =
+                    "lines written just before the truncation are lost unless they were copied first";
                 progress.warn(format!("{name} was truncated: {window}; rotation by renaming is safe"));
             }
             if let Some(mut tail) = self.tails.remove(&known.number) {
@@ -239,7 +240,7 @@ impl Follower {
                 self.blocked.remove(&known.number);
                 let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
                 if !known.is_read() {
-                    progress.skip(format!("{name} is gone, and wasn't read to its end"));
+                    progress.skip(format!("{name} disappeared before it was read to its end"));
                 } else if was_live && self.unseen.contains(&known.number) {
                     progress.skip(format!(
                         "{name} was removed while the input wasn't reading it: its last lines may be missing"
@@ -378,7 +379,7 @@ impl Follower {
         let mut problems: Vec<_> = self.blocked.values().map(|it| (true, it.reason.clone())).collect();
         for tail in self.tails.values() {
             if let Some((line, _)) = tail.unclosed().filter(|(_, time)| *time >= SETTLE_TIME) {
-                let cause = "a quote or bracket isn't closed, and the lines after it wait for that";
+                let cause = "a quote or bracket isn't closed, so the following lines can't be read yet";
                 problems.push((false, format!("{}: line {line}: {cause}", tail.reading.name)));
             }
         }

@@ -136,7 +136,7 @@ impl Known {
 /// All files that an input has seen, in the order of their numbers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct AllKnown {
-    /// `published` may not count the events that this input published at or after this sequence.
+    /// Events that this input published at or after this sequence may be missing from `published`.
     pub(super) sequence: Sequence,
     next: u64,
     pub(super) files: Vec<Known>,
@@ -146,7 +146,7 @@ pub(super) struct AllKnown {
     #[serde(default)]
     pub(super) archives: Vec<Archive>,
     /// Directories that aren't searched, because they hold another program's files with the same names as
-    /// ours.
+    /// this input's files.
     #[serde(default)]
     pub(super) foreign: BTreeSet<PathBuf>,
     /// The indices of the files by their origins without a rotation suffix. It is built on first use.

@@ -210,7 +210,7 @@ impl Selector {
     }
 
     /// Whether a directory belongs to another program. It does if the directory or its parent contains a live
-    /// file named like ours.
+    /// file with the same name as this input's file.
     fn is_foreign(&self, directory: &Path) -> bool {
         let has_live_file = |directory: &Path| {
             let is_live = |name: &str| self.matches(name) && self.naming(name).is_none();

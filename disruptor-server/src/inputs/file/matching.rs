@@ -1,8 +1,9 @@
 //! Matches the files of a scan to known content.
 //!
-//! A file matches known content if it starts with all the known bytes of that content. Each known content is
-//! matched to at most one file, so files with the same beginning can't be mistaken for each other. An
-//! unmatched file is a copy if it is a prefix of another file. Otherwise it is new.
+//! "Known content" is the input's record of a file that it has seen before. A file matches a record if it
+//! starts with all the bytes that the record covers. Each record is matched to at most one file, so files
+//! with the same beginning can't be mistaken for each other. An unmatched file is a copy if it is a prefix of
+//! another file. Otherwise it is new.
 
 use std::cell::{LazyCell, OnceCell};
 use std::cmp::Reverse;
@@ -185,7 +186,7 @@ impl Matcher<'_> {
             let name = &file.name;
             self.result
                 .skipped
-                .push(format!("{name} was edited where it is already read: the edit isn't published"));
+                .push(format!("{name} was edited in a part that was already read: the edit isn't published"));
         }
         file.move_to(entry, fingerprint)?;
         self.result.has_changed = true;
@@ -256,9 +257,9 @@ impl Matcher<'_> {
                 continue;
             }
             self.attempt(index, |matcher, index| {
-                // A copy that is still being written may lack the last lines of its original. Measure the
-                // copy after the original: it is then either complete, or will still receive all of those
-                // lines.
+                // A copy that is still being written may lack the last lines of its original. Check the
+                // copy's size after the original's. The copy is then either complete, or will still receive
+                // all of those lines.
                 matcher.entries[index].refresh();
                 let entry = &matcher.entries[index];
                 if matcher.rules.is_first && !matches!(entry.role, Role::Named) {
@@ -443,14 +444,15 @@ impl Matcher<'_> {
         self.assign(at, index)
     }
 
-    /// Reassigns known content to another file. Reports the reassignment unless the file name explains it.
+    /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
+    /// the file was rotated.
     fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
         let (known, entry) = (&self.all.files[at], &self.entries[index]);
         if known.published > 0 && !is_related(entry, known) {
             let (path, name) = (entry.path.display(), &known.name);
-            self.result
-                .skipped
-                .push(format!("{path} begins with all of {name}, which isn't published again"));
+            self.result.skipped.push(format!(
+                "{path} starts with the entire content of {name}; that content isn't published again"
+            ));
         }
         self.assign(at, index)
     }
@@ -498,7 +500,9 @@ impl Matcher<'_> {
         let number = known.copy_of.unwrap_or(known.number);
         if !is_related(entry, known) && checksum_of(entry, options(self.rules.input, known), 1)?.is_some() {
             let (copy, original) = (entry.path.display(), &other.name);
-            self.result.skipped.push(format!("{copy} has only what {original} has: it is taken for a copy"));
+            self.result.skipped.push(format!(
+                "{copy} contains only data that is also in {original}, so it is treated as a copy"
+            ));
         }
         self.leave_out(index, Some(number))
     }

@@ -63,10 +63,10 @@ impl Kind for FileInput {
 
 /// Returns an error if `path` is neither a valid file path nor a valid pattern.
 fn check_path(path: &Path) -> Result<(), &'static str> {
-    let name = path.file_name().and_then(|name| name.to_str()).ok_or("it names no file")?;
+    let name = path.file_name().and_then(|name| name.to_str()).ok_or("the path has no file name")?;
     Pattern::new(name).map_err(|error| error.msg)?;
     if path.parent().is_some_and(|directory| has_pattern(&directory.to_string_lossy())) {
-        return Err("only the name can have `*` and `?`, not the directory");
+        return Err("only the file name can contain `*` and `?`, not the directory");
     }
     Ok(())
 }

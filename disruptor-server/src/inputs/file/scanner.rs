@@ -48,8 +48,9 @@ impl Scanner {
         let mut known = before.clone();
         if self.find_archives(&mut known, &scan, rules.selector) {
             let found = known.archives[before.archives.len()..].iter().map(|it| &it.directory);
-            let note =
-                |it: &PathBuf| format!("rotated files were found in {}, and are read there", it.display());
+            let note = |it: &PathBuf| {
+                format!("rotated files were found in {}, so the input reads them from there", it.display())
+            };
             let notes = found.filter(|it| !rules.selector.is_near(it)).map(note).collect();
             let Some(again) = self.scan_once(known.clone(), held, rules)? else {
                 self.searched = None;
@@ -163,8 +164,8 @@ impl Scanner {
             archive.since = archive.since.max(before.since);
             let mut is_proven = is_obvious && entry.version.modified > before.since;
             for (known, found) in &mut missing {
-                // Another program's file may start with the same bytes, but it wasn't created after the last
-                // write to our file.
+                // Another program's file may start with the same bytes, but that file wouldn't have been
+                // created after the last write to this input's file.
                 let created = entry.id.created.unwrap_or(entry.version.modified);
                 let is_later = created >= known.version.modified
                     && created > before.since

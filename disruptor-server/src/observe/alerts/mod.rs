@@ -88,7 +88,7 @@ impl Alerts {
             };
             status.inputs.iter().for_each(|input| count(AlertKind::Input, &input.name, input.skipped, 0));
             for stage in &status.stages {
-                // This counter survives restarts, so its initial value isn't a new loss.
+                // This counter survives restarts, so its initial value doesn't count as newly skipped events.
                 count(AlertKind::Expired, &stage.name, stage.counts.expired, stage.counts.expired);
                 if !status.source.is_served() {
                     count(AlertKind::DeadLetters, &stage.name, stage.failed, 0);
@@ -276,8 +276,8 @@ mod tests {
             alerts.first().map(|alert| alert.text.clone()).unwrap_or_default()
         };
         assert_eq!(text(0, 3_000), "");
-        assert_eq!(text(30, 6_000), "6000 events wait for notify, and 100 more each second");
-        assert_eq!(text(60, 5_000), "5000 events wait for notify, which takes about 50 s");
+        assert_eq!(text(30, 6_000), "6000 events wait for notify, and the backlog grows by 100/s");
+        assert_eq!(text(60, 5_000), "5000 events wait for notify, which will catch up in about 50 s");
         assert_eq!(text(90, 900), "");
     }
 

@@ -53,9 +53,9 @@ pub(super) fn disk(space: Space) -> Option<Finding> {
     let enough = (space.size / 20).min(10 << 30);
     let level = if space.free < enough / 10 { Critical } else { Warning };
     let free = space.free as f64 / f64::from(1 << 30);
-    let text = format!("Only {free:.1} GiB are free on the disk of the server's data");
+    let text = format!("Only {free:.1} GiB are free on the data directory's disk");
     let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
-                takes no events.";
+                rejects events.";
     (space.free < enough).then(|| Finding::new(level, AlertKind::Disk, text, help))
 }
 
@@ -74,18 +74,18 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
         Cause::Service => return None,
         Cause::Unopened => (
             AlertKind::Unavailable,
-            "It can't be opened",
-            "Remove the cause, and reload the configuration (SIGHUP): that opens it.",
+            "The pipeline can't be opened",
+            "Fix the cause, then reload the configuration (SIGHUP) to open the pipeline.",
         ),
         Cause::Journal => (
             AlertKind::Unavailable,
-            "It takes no events",
-            "Check whether the disk is full or broken. The pipeline resumes by itself when it works.",
+            "The pipeline accepts no events",
+            "Check whether the disk is full or broken. The pipeline resumes once the disk works.",
         ),
         Cause::Replication => (
             if name == CLUSTER { AlertKind::Cluster } else { AlertKind::Replication },
             "Replication doesn't work on this server",
-            "Check that NATS and the other servers run. It resumes by itself when the cause is gone.",
+            "Check that NATS and the other servers are running. Replication then resumes by itself.",
         ),
     };
     let finding = Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -141,21 +141,20 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
         (PipelineState::Stopped, true) => (
             Warning,
             AlertKind::Stopped,
-            "Its stages were stopped. It still accepts events, which queue up".to_owned(),
+            "The pipeline's stages were stopped. New events are still accepted, and queue up".to_owned(),
             format!("Start them when you are ready: disruptor pipeline start {}", status.name),
         ),
         (PipelineState::Stopped, false) => (
             Warning,
             AlertKind::Stopped,
-            "It has ended, and takes no events".to_owned(),
+            "The pipeline has exited, and accepts no events".to_owned(),
             "Only the program that embeds the server can start it again.".to_owned(),
         ),
         (PipelineState::Unavailable, false) => (
             Critical,
             AlertKind::Unavailable,
-            format!("It takes no events: {}", status.problem.as_deref()?),
-            "Remove the cause. Agents resume by themselves; a failed pipeline must be started again."
-                .to_owned(),
+            format!("The pipeline accepts no events: {}", status.problem.as_deref()?),
+            "Fix the cause. Agents resume by themselves; a failed pipeline must be started again.".to_owned(),
         ),
         _ => return None,
     };
@@ -178,8 +177,8 @@ pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
 pub(super) fn moved_aside(path: &Path) -> Finding {
     let text =
         format!("A replica doesn't belong to the pipeline's history, and was moved to {}", path.display());
-    let help = "It may have events that the pipeline lacks: `disruptor journal` reads them. Remove the \
-                directory when you no longer need it.";
+    let help = "The replica may have events that the pipeline lacks. Read them with `disruptor journal`. \
+                Remove the directory when you no longer need it.";
     Finding { key: Some(text.clone()), ..Finding::new(Warning, AlertKind::Replication, text, help) }
 }
 
@@ -187,29 +186,30 @@ pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
     let since = down.iter().map(|(_, since)| *since).min()?;
     let names: Vec<_> = down.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("These servers of the cluster are down: {}", names.join(", "));
-    let help =
-        "Start them again. Other servers have taken over what they led, and they catch up by themselves.";
+    let help = "Restart these servers; they catch up by themselves. Other servers now lead their pipelines.";
     Some(Finding { since: Some(since), ..Finding::new(Warning, AlertKind::ServerDown, text, help) })
 }
 
 pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
     let reason = input.last_error.as_deref().unwrap_or("its source can't be read");
     let (level, what, help) = match input.state() {
-        InputState::Waiting => {
-            (Critical, format!("waits: {reason}"), "Remove the cause. The input then resumes where it was.")
-        }
+        InputState::Waiting => (
+            Critical,
+            format!("is blocked: {reason}"),
+            "Fix the cause. The input then resumes where it stopped.",
+        ),
         InputState::Failed => {
             (Critical, format!("has stopped: {reason}"), "Correct the cause, and restart the server.")
         }
         _ if !input.problems.is_empty() => (
             Warning,
             format!("can't read {} of its files: {}", input.problems.len(), input.problems[0]),
-            "It reads the others. The pipeline's status lists each file with its cause.",
+            "The other files are still read. The pipeline's status lists each file's error.",
         ),
         _ if skipped > 0 => (
             Warning,
             format!("has skipped {skipped} of its lines, rows or files: {reason}"),
-            "They weren't published. Correct the source, and publish them by hand if you need them.",
+            "The skipped data wasn't published. Fix the source, and publish that data by hand.",
         ),
         _ => return None,
     };
@@ -221,7 +221,7 @@ pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
 pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
     (events > 0).then(|| {
         let text = format!("Retention removed events before {stage} got them: {events}");
-        let help = "They are lost to this stage. Keep events for longer, or make the stage faster.";
+        let help = "This stage will never get these events. Increase retention, or speed up the stage.";
         Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events)
     })
 }
@@ -230,9 +230,9 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
     let OpenLetters { count, since, last: (stage, reason) } = letters;
     let text = match count {
         1 => format!("An event failed in {stage}: {reason}"),
-        _ => format!("{count} events failed, the last in {stage}: {reason}"),
+        _ => format!("{count} events failed, most recently in {stage}: {reason}"),
     };
-    let help = "Remove the cause or correct their data, and send them again.";
+    let help = "Fix the cause or correct the events' data, then resend the events.";
     let finding = Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count);
     Finding { since: Some(*since), ..finding }
 }

@@ -35,7 +35,7 @@ impl Stage<'_> {
             AlertReason::Halted => (
                 AlertKind::Halted,
                 format!("{name} has halted: {}", self.halted().unwrap_or_default()),
-                "No event is skipped meanwhile.".to_owned(),
+                "No events are skipped while it is halted.".to_owned(),
             ),
             AlertReason::Stuck => {
                 (AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
@@ -43,11 +43,11 @@ impl Stage<'_> {
             AlertReason::Stalled if self.status.last_error.is_some() => (
                 AlertKind::NoProgress,
                 format!("{name} can't get past event {event}{}", self.error()),
-                format!("{} The stage retries, and no event is lost.", self.remedy()),
+                format!("{} The stage retries, and no event is lost.", self.fix_hint()),
             ),
             AlertReason::Stalled => (
                 AlertKind::NoProgress,
-                format!("{name} makes no progress at event {event}, although {waiting} events wait"),
+                format!("{name} makes no progress at event {event}, although {waiting} events are waiting"),
                 self.stuck_help(),
             ),
             AlertReason::Behind => return self.backlog(),
@@ -59,7 +59,7 @@ impl Stage<'_> {
             _ => (
                 AlertKind::Failing,
                 format!("{name} keeps failing{}", self.error()),
-                format!("{} Events that keep failing may become dead letters.", self.remedy()),
+                format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
             ),
         };
         let level = if violation.is_critical { AlertLevel::Critical } else { AlertLevel::Warning };
@@ -74,13 +74,13 @@ impl Stage<'_> {
         let (text, help) = match self.tracker.trend() {
             Some(Trend { speed, growth }) if growth <= 0.0 => (
                 format!(
-                    "{waiting} events wait for {name}, which takes about {}",
+                    "{waiting} events wait for {name}, which will catch up in about {}",
                     time(*waiting as f64 / speed)
                 ),
-                "It is catching up. There is nothing to do.".to_owned(),
+                "The stage is catching up. No action is needed.".to_owned(),
             ),
             Some(Trend { growth, .. }) => (
-                format!("{waiting} events wait for {name}, and {growth:.0} more each second"),
+                format!("{waiting} events wait for {name}, and the backlog grows by {growth:.0}/s"),
                 self.slow_help(),
             ),
             None if waiting < lag => {
@@ -98,17 +98,17 @@ impl Stage<'_> {
         Some(match self.details.supervised.as_ref().map(|agent| agent.state) {
             _ if self.source.is_served() => return None,
             Some(AgentState::Paused) => {
-                let help = "Its messages wait until the program resumes it.";
+                let help = "Messages queue up until the program resumes the agent.";
                 warning(AlertKind::Stopped, format!("{name} is paused"), help)
             }
             Some(AgentState::Stopped) => {
-                let help = "It starts again only with its engine.";
+                let help = "To start the agent again, restart its engine.";
                 warning(AlertKind::Stopped, format!("{name} was drained, and handles no messages"), help)
             }
             _ if dead > 0 => {
                 let events = if dead == 1 { "an event".to_owned() } else { format!("{dead} events") };
-                let text = format!("{name} gave up on {events}{}", self.error());
-                warning(AlertKind::DeadLetters, text, &self.remedy()).with_events(dead)
+                let text = format!("{name} dead-lettered {events}{}", self.error());
+                warning(AlertKind::DeadLetters, text, &self.fix_hint()).with_events(dead)
             }
             _ => return None,
         })
@@ -122,24 +122,24 @@ impl Stage<'_> {
         self.status.last_error.as_ref().map(|error| format!(": {error}")).unwrap_or_default()
     }
 
-    fn remedy(&self) -> String {
+    fn fix_hint(&self) -> String {
         let target = self.details.target.as_ref();
-        target.map_or_else(|| "Remove the cause.".to_owned(), |target| format!("Check that {target} works."))
+        target.map_or_else(|| "Fix the cause.".to_owned(), |target| format!("Check that {target} works."))
     }
 
     fn stuck_help(&self) -> String {
         match (&self.details.target, self.status.kind.as_str()) {
             (Some(target), _) => {
                 return format!(
-                    "Check whether {target} is slow. A shorter timeout ends such a request earlier."
+                    "Check whether {target} is slow. A shorter `timeout` aborts slow requests sooner."
                 );
             }
             _ if !self.source.is_served() => {
-                "Check what its thread is blocked on; the thread has the stage's name."
+                "Check what the stage's thread is blocked on. The thread is named after the stage."
             }
-            (_, "file") => "Check whether its disk is full, slow or gone.",
-            (_, "filter" | "map") => "Its filter takes very long for this event: use a simpler one.",
-            _ => "See what the stage waits for. If it never ends, restart the server: no event is lost.",
+            (_, "file") => "Check whether the stage's disk is full, slow or unmounted.",
+            (_, "filter" | "map") => "The filter is very slow on this event: simplify the filter.",
+            _ => "Check what blocks the stage. If it stays stuck, restart the server: no event is lost.",
         }
         .to_owned()
     }

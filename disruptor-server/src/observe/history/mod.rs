@@ -83,7 +83,7 @@ impl Track {
 }
 
 impl History {
-    /// Returns the step to which a time belongs. Samples are slightly late, or early if the clock was
+    /// Returns the step to which a time belongs. Samples may be slightly late, or early if the clock was
     /// adjusted.
     fn step(time: SystemTime) -> u64 {
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP / 2) / STEP

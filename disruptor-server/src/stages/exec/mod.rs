@@ -26,7 +26,8 @@ struct Exec {
     stage: ExecStage,
     command: Arc<[String]>,
     program: Option<Program>,
-    /// Whether the program gets the whole timeout to start, because it may print a banner late.
+    /// Whether to wait the full timeout for the program to start, because it may print a banner after a
+    /// delay.
     starts_slowly: bool,
     writer: Writer,
     lines: BytesMut,

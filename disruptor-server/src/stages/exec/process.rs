@@ -4,8 +4,8 @@
 //! and no backlog builds up.
 //!
 //! Responses are matched to input lines only by their order, so one stray line would shift all later
-//! responses. Responses are therefore accepted only when the program is waiting for input again and has
-//! written no more lines than it received. If [`Reader`] can't detect that the program is waiting, an extra
+//! responses. Responses are therefore accepted only once the program is waiting for input again. It must not
+//! have written more lines than it received. If [`Reader`] can't detect that the program is waiting, an extra
 //! line is still noticed, but possibly after the responses were used.
 
 use std::io::{self, ErrorKind, Read, Write};
@@ -132,7 +132,7 @@ impl Program {
     }
 
     /// Waits up to `limit` for the program to read its input, and discards any lines that the program wrote
-    /// before that. `is_final` means that the program isn't expected to take longer to start.
+    /// before that. `is_final` is true if `limit` is the longest that the program should need to start.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -161,7 +161,7 @@ impl Program {
     fn surplus(&self, may_be_old: bool) -> Trouble {
         let (name, output) = (&self.name, quote(&self.answers));
         let reason = format!(
-            "the program `{name}` was stopped: it has written more lines than it got, among them {output}; \
+            "the program `{name}` was stopped: it wrote more lines than it received, including {output}; \
              only responses may go to its standard output"
         );
         if may_be_old {

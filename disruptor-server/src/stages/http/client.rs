@@ -160,7 +160,7 @@ impl Connector for AllowedOnly {
         if lock(&self.state).verifies && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {
-                return Err(io::Error::other("it closes connections before they carry a request").into());
+                return Err(io::Error::other("it closes connections before a request is sent").into());
             }
         }
         lock(&self.state).is_connecting = false;

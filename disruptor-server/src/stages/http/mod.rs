@@ -121,8 +121,8 @@ impl Webhook {
             return Err(failure);
         }
         let mut sent = self.post(events);
-        // The target may have closed an idle connection, or may be down behind a proxy. The next request
-        // shows whether the events caused the failure. If they did, both requests count as attempts.
+        // The target may have closed an idle connection, or may be down behind a proxy. The next request will
+        // show whether the events caused the failure. If they did, both requests count as attempts.
         let is_resent = matches!(sent, Err(Error::Broken { is_verified: false, .. }));
         if is_resent {
             sent = self.post(events);

@@ -58,7 +58,7 @@ pub(super) struct Client {
     timeout: Duration,
     /// When the client last sent operations.
     sent_at: Instant,
-    /// The size of the largest message that the server takes, with its headers.
+    /// The size of the largest message that the server accepts, including its headers.
     pub(super) max_payload: usize,
 }
 

@@ -134,7 +134,7 @@ macro_rules! cancelled {
             let mut cancelled = pin!(producer.publish_batch_async(3, |_| panic!("written")));
             assert!(cancelled.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
-        // The future has kept no waker and used no sequence.
+        // The future has left no waker registered, and hasn't used up a sequence.
         assert_eq!(Arc::strong_count(&woken), 2);
         gate.open();
         assert_eq!(producer.publish(|event| *event = 4).expect("open"), 4);
@@ -249,7 +249,7 @@ macro_rules! many {
                             for n in 0..EACH {
                                 let value = task * EACH + n;
                                 if n % 7 == task % 7 {
-                                    // A publication that tokio's timeout cancels has published nothing.
+                                    // A publish call that is cancelled by tokio's timeout publishes nothing.
                                     let publish = producer.publish_async(|event| *event = value);
                                     if tokio::time::timeout(Duration::from_micros(n % 100), publish)
                                         .await
@@ -365,7 +365,7 @@ fn publish_futures_are_send() {
     });
 }
 
-/// This works for producers that have published before, and for clones.
+/// This works for producers that have already published events, and for clones.
 #[test]
 fn built_producers_publish_from_tasks() {
     use disruptor_pipeline::dynamic::{Many, Stage};

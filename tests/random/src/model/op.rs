@@ -23,12 +23,12 @@ pub(crate) enum Op {
         how: WhenFull,
         panics: bool,
     },
-    /// Publishes one event by a translator.
+    /// Publishes one event with a translator.
     With {
         how: WhenFull,
         panics: bool,
     },
-    /// Publishes by a translator from an iterator that may panic before its last item.
+    /// Publishes a batch with a translator. The iterator of arguments may panic before its last item.
     ManyWith {
         count: usize,
         how: WhenFull,

@@ -129,7 +129,8 @@ impl Model {
         let (count, how, becomes, panics) = match *op {
             Op::One { how, panics } => (1, how, Fate::Published, panics),
             Op::Many { count, how, panics } => (count, how, Fate::Published, panics),
-            // Translators have no `offer`, and no timeout beyond that of the test.
+            // Translators have no `offer` variant, and are only used with a timeout that the test never
+            // reaches.
             Op::With { how, panics } => (1, plain(how), Fate::Published, panics),
             Op::ManyWith { count, how, panics } => (count, plain(how), Fate::Published, panics && count > 0),
             Op::Claim { count, how, fate } => {
@@ -198,7 +199,8 @@ impl Model {
         self.skip_gaps();
     }
 
-    /// Waits until the stage has reached the model's cursor, and compares all that a monitor reports.
+    /// Waits until the stage has reached the model's cursor, and compares everything that the monitor reports
+    /// with the model.
     pub(crate) fn settle(&self, monitor: &Monitor) {
         let stage = || monitor.stage("work").expect("there is one");
         until("the stage reaches the model's cursor", || stage().cursor == self.cursor);

@@ -28,7 +28,7 @@ pub(crate) struct StageCase {
     pub(crate) filter: Option<Filtering>,
 }
 
-/// Which events a stage withholds from later ones.
+/// Which events a stage withholds from downstream stages.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Filtering {
     every: Sequence,
@@ -121,7 +121,8 @@ impl Scenario {
     }
 }
 
-/// The first sequence of the stream: mostly 0, otherwise shortly before a counter wraps or ends.
+/// The first sequence of the stream: usually 0, but sometimes just before a counter wraps around or the
+/// sequences run out.
 fn first(ring: usize) -> impl Strategy<Value = Sequence> {
     let rounds = (1_i64 << 30) * ring as i64;
     let places = vec![1 << 31, 1 << 32, rounds, 3 * rounds, 1 << 53, 1 << 59];

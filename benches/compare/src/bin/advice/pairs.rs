@@ -77,7 +77,8 @@ impl Handler<Padded> for Sum {
     }
 }
 
-/// Runs a pipeline with yielding waits and `$feed` as its producer. Returns the time and the handlers.
+/// Runs a pipeline with yielding wait strategies and `$feed` as its producer. Returns the time and the
+/// handlers.
 macro_rules! timed {
     ({ $($declaration:tt)* }, |$producer:ident| $feed:expr) => {{
         let pipeline = disruptor! {
@@ -149,7 +150,7 @@ fn by_tens(events: i64) -> Outcome {
     ))
 }
 
-/// Runs `one_by_one` with a sum outside of the closure.
+/// Runs `one_by_one` with the sum stored outside the closure.
 fn captured(events: i64) -> Outcome {
     let mut sum = 0_i64;
     let (took, _) = timed!(

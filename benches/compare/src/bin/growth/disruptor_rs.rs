@@ -17,7 +17,7 @@ use super::{LARGE, SMALL, add_words, write_words};
 pub(super) const DIMENSIONS: [&str; 7] =
     ["ring", "chain", "fan-out", "diamond", "producers", "event", "batch"];
 
-/// A wait that polls again at once, or spins for a moment and then yields.
+/// A wait strategy that either polls again immediately, or spins briefly and then yields.
 #[derive(Clone, Copy)]
 enum Wait {
     SpinHint,

@@ -78,7 +78,7 @@ fn chain<Q: Queue>(events: i64, stages: u64, slots: usize) -> Outcome {
     })
 }
 
-/// With `joined` there is one more stage, which gets every event from each of the others.
+/// With `joined` there is one more stage, which gets every event from each of the other stages.
 fn fan_out<Q: Queue>(events: i64, stages: u64, joined: bool) -> Outcome {
     thread::scope(|scope| {
         let (mut first, mut last, mut all) = (Vec::new(), Vec::new(), Vec::new());

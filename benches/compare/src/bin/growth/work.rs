@@ -28,7 +28,7 @@ impl Adder {
     }
 }
 
-/// Checks the sum of every stage. Returns the time to the last event of the last stage.
+/// Checks the sum of every stage. Returns the time until the last stage handled its last event.
 pub(crate) fn checked(stages: &[Adder], expected: i64, begun: Instant) -> Outcome {
     for stage in stages {
         if stage.sum != expected || stage.left != 0 {

@@ -32,8 +32,8 @@ impl Queue for Rtrb {
     #[inline(always)]
     fn next(receiver: &mut Self::Receiver) -> Option<i64> {
         loop {
-            // This must come first, so that `pop` finds everything that was sent before the sender was
-            // dropped.
+            // Check this before calling `pop`, so that `pop` finds everything that was sent before the sender
+            // was dropped.
             let ended = receiver.is_abandoned();
             match receiver.pop() {
                 Ok(value) => return Some(value),
