@@ -7,17 +7,19 @@ use std::sync::Once;
 
 use disruptor_journal::Sequence;
 
+use crate::failure::FailureKind;
+
 thread_local! {
-    static SEQUENCE: Cell<Option<Sequence>> = const { Cell::new(None) };
+    static SEQUENCE: Cell<Option<(Sequence, FailureKind)>> = const { Cell::new(None) };
 }
 
-/// Runs the user's code for the input with this sequence.
+/// Runs the user's code for an input, a timer or an effect at this sequence.
 #[inline(always)]
-pub(crate) fn at<T>(sequence: Sequence, call: impl FnOnce() -> T) -> T {
+pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -> T) -> T {
     if !cfg!(panic = "abort") {
         return call();
     }
-    SEQUENCE.set(Some(sequence));
+    SEQUENCE.set(Some((sequence, kind)));
     let result = call();
     SEQUENCE.set(None);
     result
@@ -32,8 +34,14 @@ pub(crate) fn install_hook() {
         let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             previous(panic);
-            if let Some(sequence) = SEQUENCE.get() {
-                let hint = format!("deploy a fix, or skip that input with `force_skip({sequence})`");
+            if let Some((sequence, kind)) = SEQUENCE.get() {
+                let hint = match kind {
+                    FailureKind::Input => {
+                        format!("deploy a fix, or skip that input with `force_skip({sequence})`")
+                    }
+                    _ => "a timer or an effect panicked; deploy a fix, or skip it in a build that unwinds"
+                        .to_owned(),
+                };
                 drop(writeln!(io::stderr(), "the service stopped at sequence {sequence}: {hint}"));
             }
         }));

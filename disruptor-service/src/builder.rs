@@ -74,8 +74,8 @@ impl<D: Declaration> Builder<D> {
     }
 
     /// Skips the input with this sequence without trying it first, because the input ends the process or never
-    /// finishes. The skip is stored, so remove this call after one start. Never force a skip of a call that has
-    /// been answered.
+    /// finishes. The skip is permanent. The service refuses to start if the sequence isn't in the log, or if its
+    /// stored data shows that the input was handled.
     pub fn force_skip(mut self, sequence: Sequence) -> Self {
         self.config.forced_skips.push(sequence);
         self
@@ -93,10 +93,18 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Lets a stage start with its initial state if the snapshot has no state for it. Without this, the
-    /// service stops, because the stage may just have been renamed.
+    /// Adds a stage with state to an existing service. The stage starts with its initial state at the end of the
+    /// log, and every later replay starts it at the same sequence. Without this setting the service stops,
+    /// because the stage may just have been renamed.
     pub fn new_stage(mut self, stage: impl Into<String>) -> Self {
         self.config.new_stages.push(stage.into());
+        self
+    }
+
+    /// Confirms that this build no longer has a stage, so that the service may drop the stage's state or its
+    /// pending effects. Without this setting the service stops.
+    pub fn removed_stage(mut self, stage: impl Into<String>) -> Self {
+        self.config.removed_stages.push(stage.into());
         self
     }
 

@@ -163,6 +163,8 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::HASHES) {
             let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
             let verified = self.hashes.verify(&record);
+            // The leader's hashes outrank the outputs in this replica's own stream.
+            self.setup.writer.forget_mismatches_before(self.hashes.first());
             if header.sequence >= self.setup.accepted_below {
                 verified?;
             }
@@ -189,6 +191,7 @@ impl<D: Declaration> Collector<D> {
             self.record_hashes();
         }
         let ports = &self.ports;
+        ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(last.version.into());
@@ -249,8 +252,11 @@ fn unencodable(sequence: Sequence, error: &dyn std::fmt::Display) -> Failure {
 
 impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
-        if let Some(failure) = self.ports.failure() {
-            self.callers.fail(&CallError::interrupted(failure));
+        // A fixed build is compared with the calls that were answered before a failure.
+        if self.ports.is_live.get() && self.work > 0 && self.ports.failure().is_some() {
+            self.ports.wants_hashes.set(true);
+            self.record_hashes();
         }
+        self.setup.gate.abandon(&mut self.callers);
     }
 }

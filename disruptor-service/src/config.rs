@@ -14,6 +14,7 @@ pub(crate) struct Config {
     pub(crate) timeout: Duration,
     pub(crate) ignores_snapshots: bool,
     pub(crate) new_stages: Vec<String>,
+    pub(crate) removed_stages: Vec<String>,
     pub(crate) skips: Vec<Sequence>,
     pub(crate) forced_skips: Vec<Sequence>,
     /// The stages that this process may run, or `None` for all that have a handler.
@@ -34,6 +35,7 @@ impl Default for Config {
             timeout: Duration::from_secs(30),
             ignores_snapshots: false,
             new_stages: Vec::new(),
+            removed_stages: Vec::new(),
             skips: Vec::new(),
             forced_skips: Vec::new(),
             only_stages: None,

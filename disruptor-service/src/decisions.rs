@@ -1,6 +1,8 @@
 //! What the operator has decided. Every replay and every replica must follow these decisions, so they are
 //! stored in a note of the log, which is replicated.
 
+use std::collections::BTreeMap;
+
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
@@ -30,6 +32,9 @@ pub(crate) struct Decisions {
     pub(crate) skips: Vec<Skip>,
     /// Hashes that were written to the log before this sequence aren't compared.
     pub(crate) accepted_below: Sequence,
+    /// For each stage that was added to an existing service, the first sequence that the stage handles.
+    #[serde(default)]
+    pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
 impl Decisions {
@@ -47,18 +52,6 @@ impl Decisions {
     pub(crate) fn save(&mut self, log: &Stream) -> Result<(), Failure> {
         self.format = FORMAT;
         log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
-    }
-
-    /// Records skips of these inputs, unless they are already skipped or aren't in the log.
-    pub(crate) fn force_skips(mut self, log: &Stream, sequences: &[Sequence]) -> Result<Self, Failure> {
-        for &sequence in sequences {
-            if (0..log.next_sequence()).contains(&sequence) && !self.skipped_inputs().contains(&sequence) {
-                let reason = "the operator forced the skip".to_owned();
-                self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });
-                self.save(log)?;
-            }
-        }
-        Ok(self)
     }
 
     /// Returns the sequences of the skipped inputs, in ascending order.

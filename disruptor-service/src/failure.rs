@@ -36,6 +36,10 @@ pub enum FailureKind {
     Snapshot,
     /// The output stream lacks outputs that can't be computed again, because retention removed their inputs.
     OutputsBehind,
+    /// The log ends before the outputs or a snapshot, so a part of the log is missing.
+    LogBehind,
+    /// The builder's settings or this build's stages don't fit the stored data.
+    Settings,
     /// A newer build wrote the data.
     Version,
     /// A file can't be read or written, or a thread can't start. The service retries by itself.
@@ -85,6 +89,10 @@ impl Failure {
             FailureKind::OutputsBehind => {
                 "restore the output stream from a backup, or move its directory aside to start a new stream"
             }
+            FailureKind::LogBehind => {
+                "restore the complete log, or restore the log and the outputs from the same backup"
+            }
+            FailureKind::Settings => "correct the program, and start it again",
             FailureKind::Version => "run a newer build",
             FailureKind::Storage => "the service retries automatically",
             FailureKind::Unreadable => "check the directory and the sequence",

@@ -80,10 +80,6 @@ impl<R> Callers<R> {
         Self { new: VecDeque::new(), retries: Vec::new() }
     }
 
-    pub(crate) fn fail(&mut self, error: &CallError) {
-        self.new.drain(..).chain(self.retries.drain(..)).for_each(|caller| caller.fail(error.clone()));
-    }
-
     /// Fails the callers whose calls a disk failure has lost.
     pub(crate) fn fail_lost(&mut self) {
         while self.new.back().is_some_and(|last| last.receipt.is_lost()) {
@@ -124,12 +120,19 @@ struct Inner<R> {
     last: Option<Receipt>,
     max_in_flight: usize,
     callers: Callers<R>,
+    abandoned: Vec<Caller<R>>,
 }
 
 impl<R> Gate<R> {
     pub(crate) fn new() -> Self {
-        let inner =
-            Inner { log: None, accepts_calls: false, last: None, max_in_flight: 0, callers: Callers::new() };
+        let inner = Inner {
+            log: None,
+            accepts_calls: false,
+            last: None,
+            max_in_flight: 0,
+            callers: Callers::new(),
+            abandoned: Vec::new(),
+        };
         Self { inner: Mutex::new(inner), processed: AtomicI64::new(0), changed: Event::new() }
     }
 
@@ -154,13 +157,25 @@ impl<R> Gate<R> {
         lock(&self.inner).accepts_calls = accepts;
     }
 
-    /// Rejects all further entries, and fails the callers that the collector hasn't taken.
-    pub(crate) fn disconnect(&self, error: &CallError) {
+    /// Rejects all further entries.
+    pub(crate) fn disconnect(&self) {
         let mut inner = lock(&self.inner);
         (inner.log, inner.last, inner.accepts_calls) = (None, None, false);
-        let mut callers = std::mem::replace(&mut inner.callers, Callers::new());
+    }
+
+    /// Takes the callers that a collector will never answer, for [`interrupt`](Self::interrupt).
+    pub(crate) fn abandon(&self, callers: &mut Callers<R>) {
+        lock(&self.inner).abandoned.extend(callers.new.drain(..).chain(callers.retries.drain(..)));
+    }
+
+    /// Fails all callers of a run that has ended.
+    pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display) {
+        let mut inner = lock(&self.inner);
+        let Callers { new, retries } = std::mem::replace(&mut inner.callers, Callers::new());
+        let abandoned = std::mem::take(&mut inner.abandoned);
         drop(inner);
-        callers.fail(error);
+        let error = CallError::interrupted(reason);
+        abandoned.into_iter().chain(new).chain(retries).for_each(|caller| caller.fail(error.clone()));
     }
 
     /// Publishes calls without blocking, and registers their caller. An id is only for a single call. Returns
@@ -173,7 +188,8 @@ impl<R> Gate<R> {
     ) -> Result<Admission, CallError> {
         let (count, messages) = (inputs.len(), inputs.map(Message::new));
         let mut inner = lock(&self.inner);
-        let Inner { log: Some(log), accepts_calls: true, last, max_in_flight, callers } = &mut *inner else {
+        let Inner { log: Some(log), accepts_calls: true, last, max_in_flight, callers, .. } = &mut *inner
+        else {
             return Err(CallError::Closed);
         };
         if count > *max_in_flight {

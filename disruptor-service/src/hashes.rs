@@ -98,6 +98,13 @@ impl Hashes {
     }
 }
 
+/// Returns the sequence after the last entry that a record covers.
+pub(crate) fn end_of(record: &[u8]) -> Sequence {
+    let mut fields = Fields(record);
+    let (from, _) = (fields.i64().unwrap_or(0), fields.u64());
+    from.saturating_add(fields.0.len() as Sequence / 2)
+}
+
 fn combine(values: impl Iterator<Item = u64>) -> u64 {
     // An odd multiplier makes each step a bijection, so one different value always changes the result.
     values.fold(0, |combined, value| (combined.rotate_left(23) ^ value).wrapping_mul(0x9E37_79B9_7F4A_7C15))

@@ -2,6 +2,8 @@
 
 use std::io::Write;
 
+use std::cell::Cell;
+
 use disruptor_journal::BoxError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -55,6 +57,7 @@ macro_rules! state_as_json {
 
 /// Encodes a value as JSON.
 pub fn to_json(value: &impl Serialize, into: impl Write) -> Result<(), BoxError> {
+    WAS_USED.set(true);
     Ok(serde_json::to_writer(into, value)?)
 }
 
@@ -62,4 +65,15 @@ pub fn to_json(value: &impl Serialize, into: impl Write) -> Result<(), BoxError>
 pub fn from_json(value: &mut impl DeserializeOwned, bytes: &[u8]) -> Result<(), BoxError> {
     *value = serde_json::from_slice(bytes)?;
     Ok(())
+}
+
+thread_local! {
+    static WAS_USED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns true if this thread has just encoded these bytes as JSON, and they may not decode. JSON has no NaN
+/// and no infinity, so serde writes `null` for them.
+#[inline]
+pub(crate) fn may_be_lossy(encoded: &[u8]) -> bool {
+    WAS_USED.replace(false) && encoded.windows(4).any(|word| word == b"null")
 }

@@ -150,12 +150,7 @@ impl<D: Declaration> Machine<D> {
             })
         });
         let states = states.collect::<Result<_, Failure>>()?;
-        Ok(Snapshot {
-            cursor: self.sequencer.cursor,
-            produced: Produced::NONE,
-            replies: Replies::default(),
-            states,
-        })
+        Ok(Snapshot::new(self.sequencer.cursor, Produced::NONE, Replies::default(), states))
     }
 
     /// Returns a clone of the state of each worker of a stage.

@@ -4,6 +4,7 @@
 //! outputs. The output's `causation` stores both numbers. A replay therefore finds the last output in the
 //! stream, and leaves out all outputs up to that one.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::thread;
 use std::time::Duration;
@@ -13,12 +14,16 @@ use disruptor_journal::Sequence;
 
 use crate::failure::Failure;
 use crate::fields::Fields;
+use crate::hashes;
 use crate::sync;
 
 const CAUSATION_PREFIX: &str = "input:";
 
 /// An upper bound for the size of an output's envelope, without its key.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
+
+/// How many of the last stored outputs a recovery compares. Hashes in the log cover the earlier entries.
+const COMPARED_OUTPUTS: Sequence = 16_384;
 
 /// The length that stands for "no key" in an encoded output.
 const NO_KEY: u32 = u32::MAX;
@@ -120,11 +125,32 @@ pub(crate) fn unavailable(error: impl std::fmt::Display) -> Failure {
     Failure::storage(format!("the output stream is unavailable: {error}"))
 }
 
+/// The last stored outputs, each with its sequence, its index and a hash of its payload.
+pub(crate) type Tail = VecDeque<((Sequence, u32), u64)>;
+
+/// Reads the last stored outputs of the entries from the sequence `from` on.
+pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
+    let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
+    let (mut events, mut tail) = (stream.consumer(Start::At(first)), Tail::new());
+    while let Some(event) = events.try_next().map_err(unavailable)? {
+        let place = parse_causation(&event).filter(|(sequence, _)| *sequence >= from);
+        tail.extend(place.map(|place| (place, hashes::add(0, event.payload()))));
+    }
+    Ok(tail)
+}
+
 /// Collects the new outputs of a batch, and publishes them together.
 #[derive(Debug)]
 pub(crate) struct OutputWriter {
     publisher: Publisher,
     written: Written,
+    /// The stored outputs that the replay hasn't reached yet. They reveal a divergence in the last entries before
+    /// a crash, whose hashes weren't logged.
+    tail: Tail,
+    /// True once the replay has reached the first output of `tail`.
+    compares: bool,
+    /// The entries whose outputs differ from the stored outputs.
+    mismatches: BTreeSet<Sequence>,
     pub(crate) produced: Produced,
     /// The receipt of the last output that this writer has published.
     pub(crate) receipt: Option<Receipt>,
@@ -143,9 +169,20 @@ struct Staged {
 }
 
 impl OutputWriter {
-    pub(crate) fn new(publisher: Publisher, written: Written, produced: Produced) -> Self {
-        let (texts, payloads, staged) = Default::default();
-        Self { publisher, written, produced, receipt: None, texts, payloads, staged }
+    pub(crate) fn new(publisher: Publisher, written: Written, tail: Tail, produced: Produced) -> Self {
+        let (texts, payloads, staged, mismatches, compares) = Default::default();
+        Self {
+            publisher,
+            written,
+            tail,
+            compares,
+            mismatches,
+            produced,
+            receipt: None,
+            texts,
+            payloads,
+            staged,
+        }
     }
 
     /// Counts an output, and stages it unless the stream already has it. `time` is the time of the output's
@@ -156,7 +193,7 @@ impl OutputWriter {
         let index = if sequence == output.sequence { index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: (output.sequence, index) };
         if self.written.includes(self.produced) {
-            return;
+            return self.compare(output.payload);
         }
         let (texts, mut digits) = (&mut self.texts, itoa::Buffer::new());
         let key = output.key.map(|key| {
@@ -171,6 +208,37 @@ impl OutputWriter {
         let payload = self.payloads.len()..self.payloads.len() + output.payload.len();
         self.payloads.extend_from_slice(output.payload);
         self.staged.push(Staged { time, key, causation: start..texts.len(), payload });
+    }
+
+    /// Compares the output that was just counted with the stored output.
+    #[inline]
+    fn compare(&mut self, payload: &[u8]) {
+        let place = self.produced.last;
+        self.note_missing_before(place);
+        let is_stored = self.tail.front().is_some_and(|(stored, _)| *stored == place);
+        self.compares |= is_stored;
+        let stored = if is_stored { self.tail.pop_front() } else { None };
+        if self.compares && stored != Some((place, hashes::add(0, payload))) {
+            self.mismatches.insert(place.0);
+        }
+    }
+
+    fn note_missing_before(&mut self, place: (Sequence, u32)) {
+        while let Some(&(stored, _)) = self.tail.front().filter(|(stored, _)| *stored < place) {
+            self.tail.pop_front();
+            self.mismatches.insert(stored.0);
+        }
+    }
+
+    /// Returns the first entry below `next` whose outputs differ from the stored outputs.
+    pub(crate) fn first_mismatch(&mut self, next: Sequence) -> Option<Sequence> {
+        self.note_missing_before((next, 0));
+        self.mismatches.first().copied()
+    }
+
+    pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) {
+        self.note_missing_before((sequence, 0));
+        self.mismatches = self.mismatches.split_off(&sequence);
     }
 
     /// Publishes the staged outputs. Returns true if there were any.

@@ -160,6 +160,8 @@ pub(crate) struct Ports {
     /// The number of calls and ticks that the collector has seen in this run.
     pub(crate) work: Number,
     pub(crate) outputs: Number,
+    /// The first entry whose outputs differ from the stored outputs, and that no logged hash covers.
+    pub(crate) mismatch: Number,
     /// The version that applies to the latest entry.
     pub(crate) version: Number,
     /// The collector wakes the supervisor once it has processed the log up to this sequence.
@@ -203,6 +205,7 @@ impl Ports {
             wants_hashes: Flag::default(),
             work: Number::default(),
             outputs: Number::default(),
+            mismatch: Number(Sequence::MAX.into()),
             version: Number::default(),
             wake_at_sequence: Number(Sequence::MAX.into()),
             wake_at_work: Number(i64::MAX.into()),

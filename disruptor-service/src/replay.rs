@@ -78,14 +78,14 @@ struct Pass<D: Declaration> {
 
 impl<D: Declaration> Replay<D> {
     /// Replays as much of the log as retention has kept, and compares the replies, outputs and snapshots with
-    /// the hashes in the log. It also checks that this build can load the stored snapshots.
+    /// the hashes in the log. It also checks that this build can load the newest snapshot.
     ///
     /// # Errors
     /// Returns the [`Failure`] that would stop the service, other than a divergence.
     pub fn verify(&self) -> Result<Verification, Failure> {
         let (journal, decisions) = self.open()?;
         let snapshots = self.snapshots(&journal)?;
-        for snapshot in &snapshots {
+        if let Some(snapshot) = snapshots.last() {
             self.start(&journal, Some(snapshot), &decisions)?;
         }
         let oldest = snapshots.first().filter(|_| journal.first_sequence() > 0);

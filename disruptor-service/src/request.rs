@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Encode, EncodeBuffer, Sequence};
+use disruptor_journal::{Decode, EncodeBuffer, Sequence};
 use futures_timer::Delay;
 
 use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
 use crate::gate::{Admission, Promised};
+use crate::json;
 use crate::pending::{Answer, Pending, promise};
 use crate::shared::{RunHandle, Shared};
 use crate::state::State;
@@ -72,14 +73,14 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Starts a call without waiting for the reply. The calls of one thread are applied in order.
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
-            let input = encode(buffer, input)?;
+            let input = encode::<D>(buffer, input)?;
             self.retry(|deadline| self.try_send(input, deadline))
         })
     }
 
     /// Like [`call`](Self::call), for a task on any executor.
     pub async fn call_async(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
-        let input = BUFFER.with_borrow_mut(|buffer| encode(buffer, input).map(<[u8]>::to_vec))?;
+        let input = BUFFER.with_borrow_mut(|buffer| encode::<D>(buffer, input).map(<[u8]>::to_vec))?;
         self.call_encoded_async(&input).await
     }
 
@@ -172,7 +173,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         encoded.ends.push(0);
         BUFFER.with_borrow_mut(|buffer| {
             for input in inputs {
-                let input = encode(buffer, input)?;
+                let input = encode::<D>(buffer, input)?;
                 if encoded.bytes.is_empty() {
                     // The first input is an estimate for the size of the others.
                     encoded.bytes.reserve(input.len().min(256) * inputs.len());
@@ -305,9 +306,14 @@ fn must_wait<T>(result: &Result<T, CallError>, deadline: Option<Instant>) -> boo
         && deadline.is_none_or(|it| Instant::now() < it)
 }
 
-fn encode<'b>(buffer: &'b mut EncodeBuffer, input: &impl Encode) -> Result<&'b [u8], CallError> {
-    let encoded = buffer.encode(input);
-    encoded.map_err(|error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") })
+fn encode<'b, D: Declaration>(buffer: &'b mut EncodeBuffer, input: &D::Input) -> Result<&'b [u8], CallError> {
+    let invalid = |error| CallError::Invalid { reason: format!("the input can't be encoded: {error}") };
+    let encoded = buffer.encode(input).map_err(invalid)?;
+    if json::may_be_lossy(encoded) {
+        // In the log, an input that doesn't decode would stop the service for all callers.
+        D::input(&mut D::event()).decode(encoded).map_err(invalid)?;
+    }
+    Ok(encoded)
 }
 
 pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {

@@ -48,8 +48,6 @@ pub(crate) struct Commands {
     pub(crate) snapshot: bool,
     /// The sequences at which a failure may be skipped.
     pub(crate) skips: Vec<Sequence>,
-    /// The inputs that the first run skips without trying them.
-    pub(crate) forced_skips: Vec<Sequence>,
     /// The sequences at which a divergence may be accepted.
     pub(crate) accepted_divergences: Vec<Sequence>,
 }
@@ -94,19 +92,13 @@ impl RunHandle {
 impl<D: Declaration> Shared<D> {
     pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
         let (skips, accepted_divergences) = (config.skips.clone(), config.accepted_divergences.clone());
-        let forced_skips = config.forced_skips.clone();
         let status = Status { build_version: config.version, ..Status::default() };
         Self {
             config,
             recipe: Mutex::new(recipe),
             gate: Arc::new(Gate::new()),
             signals: Arc::default(),
-            commands: Mutex::new(Commands {
-                skips,
-                forced_skips,
-                accepted_divergences,
-                ..Commands::default()
-            }),
+            commands: Mutex::new(Commands { skips, accepted_divergences, ..Commands::default() }),
             current: Mutex::new(Current { status, ..Current::default() }),
         }
     }

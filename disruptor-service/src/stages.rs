@@ -1,6 +1,6 @@
 //! The wrappers in which the user's handlers run. The macro inlines them into the stages' loops.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -73,7 +73,7 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
-        attempt(|| abort::at(header.sequence, call)).map_err(|reason| {
+        attempt(|| abort::at(header.sequence, FailureKind::Input, call)).map_err(|reason| {
             stop(
                 &self.ports,
                 Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name),
@@ -85,7 +85,11 @@ impl Plain {
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
+    /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
+    pub(crate) first: Sequence,
     pub(crate) state: S,
+    /// The state before any entry, into which each new snapshot is loaded as a test.
+    pub(crate) initial: Arc<Mutex<S>>,
     pub(crate) context: Context,
     pub(crate) ports: Arc<Ports>,
     /// The index in [`Ports::workers`].
@@ -106,13 +110,13 @@ impl<S: State> Stateful<S> {
         if header.time >= self.context.timers.earliest() && header.has(Header::ENTRY) {
             self.fire_timers()?;
         }
-        if !header.is_call() {
+        if !header.is_call() || header.sequence < self.first {
             self.handle_other();
             return Ok(());
         }
-        if let Err(reason) =
-            attempt(|| abort::at(header.sequence, || call(&mut self.state, &mut self.context)))
-        {
+        if let Err(reason) = attempt(|| {
+            abort::at(header.sequence, FailureKind::Input, || call(&mut self.state, &mut self.context))
+        }) {
             return Err(self.fail(FailureKind::Input, reason));
         }
         if self.context.has_changes {
@@ -127,7 +131,8 @@ impl<S: State> Stateful<S> {
         while let Some(id) = self.context.timers.pop(time) {
             let kind = FailureKind::Timer(id);
             if !self.skips.contains(&(sequence, kind)) {
-                attempt(|| self.state.on_timer(id, &mut self.context)).map_err(|why| self.fail(kind, why))?;
+                attempt(|| abort::at(sequence, kind, || self.state.on_timer(id, &mut self.context)))
+                    .map_err(|why| self.fail(kind, why))?;
             }
             self.pass_on_changes(kind)?;
         }
@@ -166,11 +171,21 @@ impl<S: State> Stateful<S> {
         let started = Instant::now();
         let (name, ids, timers) = (self.name, self.context.ids, self.context.timers.clone());
         let state = catch(|| self.state.clone());
+        let (initial, has_started) =
+            (Arc::clone(&self.initial), self.context.header.sequence + 1 >= self.first);
         let frozen = Box::new(move || {
+            if !has_started {
+                return Ok(Vec::new());
+            }
             let (mut bytes, mut saved) = (ids.to_le_bytes().to_vec(), Vec::new());
             timers.encode(&mut bytes);
             let result = state.and_then(|state| attempt(|| state.save(&mut saved)));
             result.map_err(|reason| format!("stage `{name}` can't save its state: {reason}"))?;
+            // Otherwise retention could remove the log, and leave only snapshots that don't load.
+            let loaded = attempt(|| S::clone(&lock(&initial)).load(&saved));
+            loaded.map_err(|reason| {
+                format!("stage `{name}` can't load the state that it has saved: {reason}")
+            })?;
             bytes.append(&mut saved);
             Ok(bytes)
         });
@@ -226,7 +241,7 @@ impl Effect {
         }
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         if !self.skips.contains(&(header.sequence, FailureKind::Effect)) {
-            match catch(|| call().into_result()) {
+            match catch(|| abort::at(header.sequence, FailureKind::Effect, call).into_result()) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     self.is_in_batch = self.works_in_batches;

@@ -1,6 +1,6 @@
 //! Connects the stages of a declaration to one run of a service.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_pipeline::producers::{Producer, ProducerTypes};
@@ -92,8 +92,13 @@ impl<D: Declaration> Wiring<D> {
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
         let (name, workers) = (D::STAGES[stage].name, D::STAGES[stage].workers);
+        let is_saved = self.states.iter().flatten().any(|saved| saved.stage == name);
+        let is_new = !is_saved && self.new_stages.iter().any(|new| new == name);
+        let first = self.decisions.new_stages.get(name).copied().unwrap_or(if is_new { i64::MAX } else { 0 });
         let mut stateful = Stateful {
             name,
+            first,
+            initial: Arc::new(Mutex::new(state.clone())),
             state,
             context: Context::new(name, worker, workers, self.max_output_bytes),
             ports: Arc::clone(&self.ports),
@@ -103,7 +108,7 @@ impl<D: Declaration> Wiring<D> {
         let Some(states) = &mut self.states else { return Ok(stateful) };
         let mut saved: Vec<_> = states.iter_mut().filter(|saved| saved.stage == name).collect();
         let reason = match saved.len() {
-            0 if self.new_stages.iter().any(|new| new == name) => return Ok(stateful),
+            0 if first > 0 && first >= self.first => return Ok(stateful),
             0 => "the snapshot has no state for this stage; `new_stage` lets a new stage start empty"
                 .to_owned(),
             found if found != workers => {

@@ -161,6 +161,8 @@ impl ServiceHost {
             (FailureKind::Diverged, None) => ("diverged", hint.to_owned()),
             (FailureKind::Snapshot, _) => ("snapshot", hint.to_owned()),
             (FailureKind::OutputsBehind, _) => ("outputs_behind", hint.to_owned()),
+            (FailureKind::LogBehind, _) => ("log_behind", hint.to_owned()),
+            (FailureKind::Settings, _) => ("settings", hint.to_owned()),
             (FailureKind::Version, _) => ("version", hint.to_owned()),
             (FailureKind::Storage, _) => ("storage", format!("check the disk; {hint}")),
             _ => ("other", hint.to_owned()),

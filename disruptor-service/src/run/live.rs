@@ -8,11 +8,10 @@ use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
-use super::effects;
-use super::recover::{EFFECT_PREFIX, position_name};
+use super::{checks, effects};
+use crate::decisions::Decisions;
 use crate::declaration::Declaration;
 use crate::entry::Entry;
-use crate::error::CallError;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
 use crate::ports::Part;
@@ -30,7 +29,16 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the stages get to finish their slots when a run ends. A graceful stop waits for the calls before.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What must be settled before a run may go live.
+pub(super) struct Preconditions {
+    /// The log must reach this sequence, because an output or a snapshot does.
+    pub(super) handled_below: Sequence,
+    /// The new stages whose first sequence isn't recorded yet. They ignore all entries in this run.
+    pub(super) unstarted: Vec<String>,
+}
+
 pub(super) struct Run<D: Declaration> {
+    preconditions: Preconditions,
     shared: Arc<Shared<D>>,
     log: Stream,
     handle: Arc<RunHandle>,
@@ -55,10 +63,12 @@ impl<D: Declaration> Run<D> {
         handle: Arc<RunHandle>,
         threads: Vec<JoinHandle<()>>,
         join: Box<dyn FnOnce(Duration)>,
+        preconditions: Preconditions,
     ) -> Self {
         let (snapshot, checkpoint) = ((Instant::now(), 0), (Instant::now(), 0));
         let (tick, snapshot_request) = (None, None);
         Self {
+            preconditions,
             shared,
             log,
             handle,
@@ -127,6 +137,11 @@ impl<D: Declaration> Run<D> {
             self.shared.update(|it| (it.status.phase, it.status.recovery_to) = (Phase::Recovering, *target));
         }
         effects::compare::<D>(&self.log, ports);
+        let unstarted = &self.preconditions.unstarted;
+        let is_started = |it: Decisions| unstarted.iter().any(|stage| it.new_stages.contains_key(stage));
+        if !unstarted.is_empty() && Decisions::load(&self.log).is_ok_and(is_started) {
+            ports.fail(new_stages_start());
+        }
         // If the log's disk has failed since then, the log may be shorter.
         *target = self.log.next_sequence().min(*target);
         ports.wake_at_sequence.set(*target);
@@ -137,7 +152,7 @@ impl<D: Declaration> Run<D> {
         }
         ports.wake_at_sequence.set(Sequence::MAX);
         if *leads {
-            self.go_live();
+            self.go_live().unwrap_or_else(|failure| ports.fail(failure));
             return Duration::ZERO;
         }
         if lock(&self.shared.current).status.phase != Phase::Standby {
@@ -146,8 +161,28 @@ impl<D: Declaration> Run<D> {
         POLL_INTERVAL
     }
 
-    fn go_live(&mut self) {
+    fn go_live(&self) -> Result<(), Failure> {
         let (gate, ports, version) = (&self.shared.gate, &self.handle.ports, self.shared.config.version);
+        let (Preconditions { handled_below, unstarted }, end) =
+            (&self.preconditions, self.log.next_sequence());
+        if end < *handled_below {
+            let reason =
+                format!("the log ends here, but the outputs or a snapshot reach sequence {handled_below}");
+            return Err(Failure::new(FailureKind::LogBehind, reason).at(end));
+        }
+        if ports.mismatch.get() < end {
+            let reason = "the outputs differ from those in the output stream";
+            return Err(Failure::new(FailureKind::Diverged, reason).at(ports.mismatch.get()));
+        }
+        if !unstarted.is_empty() {
+            let mut decisions = Decisions::load(&self.log)?;
+            unstarted.iter().for_each(|stage| _ = decisions.new_stages.entry(stage.clone()).or_insert(end));
+            decisions.save(&self.log)?;
+            super::wait_for_standbys(&self.shared, &self.log);
+            return Err(new_stages_start());
+        }
+        checks::remove_old_effects::<D>(&self.log, &self.shared.config)?;
+        effects::announce::<D>(&self.log)?;
         gate.connect(&self.log);
         ports.is_live.set(true);
         // A new log has no history to stay compatible with. If this entry is lost, `upgrade` writes it again.
@@ -156,14 +191,7 @@ impl<D: Declaration> Run<D> {
         }
         gate.accept_calls(true);
         self.shared.update(|current| current.status.phase = Phase::Live);
-        effects::announce::<D>(&self.log).unwrap_or_else(|failure| ports.fail(failure));
-        // The position of an effect that this build doesn't have would hold back retention forever.
-        let own: Vec<_> = ports.effects.iter().map(|it| position_name(D::STAGES[it.stage].name)).collect();
-        for consumer in self.log.consumers() {
-            if consumer.name.starts_with(EFFECT_PREFIX) && !own.contains(&consumer.name) {
-                drop(self.log.remove_consumer(&consumer.name));
-            }
-        }
+        Ok(())
     }
 
     /// Does the leader's periodic work. Returns how long to sleep.
@@ -279,10 +307,15 @@ impl<D: Declaration> Run<D> {
             ports.effects.iter().filter_map(|it| it.position.as_ref()).for_each(|it| drop(it.store()));
         }
         let failure = ports.failure();
-        let reason = failure.as_ref().map_or_else(|| "the service stopped".to_owned(), Failure::to_string);
         let status = shared.status();
         shared.update(|current| (current.run, current.status) = (None, status));
-        shared.gate.disconnect(&CallError::interrupted(reason));
+        shared.gate.disconnect();
         failure.map_or(Ok(()), Err)
     }
+}
+
+/// Ends a run whose new stages have been given their first sequence. The decisions have changed, so the
+/// supervisor starts the next run without reporting this failure.
+fn new_stages_start() -> Failure {
+    Failure::storage("the new stages start in the next recovery")
 }

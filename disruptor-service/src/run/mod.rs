@@ -9,6 +9,7 @@
 //! | feeder | reads committed entries from the log into the ring |
 //! | snapshots | saves the frozen states |
 
+mod checks;
 mod effects;
 mod feeder;
 mod live;
@@ -18,6 +19,7 @@ mod snapshots;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 
 use crate::decisions::{Decisions, Skip};
@@ -41,12 +43,16 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
             (current.status.phase, current.status.failure) = (Phase::Recovering, None);
             current.status.recoveries += 1;
         });
-        // A later run must not skip a call that has been given the sequence in the meantime.
-        let forced = std::mem::take(&mut lock(&shared.commands).forced_skips);
-        let decisions = Decisions::load(&streams.log).and_then(|it| it.force_skips(&streams.log, &forced));
-        let started = decisions.clone().and_then(|decisions| recover::start(shared, streams, decisions));
-        let Err(failure) = started.and_then(|run| run.supervise(&mut backoff)) else { return };
+        let loaded = Decisions::load(&streams.log);
+        let forced =
+            loaded.clone().and_then(|it| checks::force_skips(streams, it, &shared.config.forced_skips));
+        let decisions = if forced.is_ok() { forced.clone() } else { loaded };
+        let started = forced.and_then(|decisions| recover::start(shared, streams, decisions));
+        let Err(failure) = started.and_then(|run| run.supervise(&mut backoff)) else {
+            return shared.gate.interrupt(&"the service stopped");
+        };
         if failure.kind == FailureKind::Process {
+            shared.gate.interrupt(&failure);
             if lock(&shared.commands).stop.is_some() {
                 return;
             }
@@ -66,10 +72,13 @@ pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Strea
             if !stops && let Err(error) = decide(shared, streams, &failure) {
                 report(shared, &error);
             } else if !stops && Decisions::load(&streams.log) != decisions {
+                shared.gate.interrupt(&failure);
                 break;
             } else {
                 report(shared, &failure);
             }
+            // Callers learn of the failure only now, so that they also find it in the status.
+            shared.gate.interrupt(&failure);
             if stops {
                 return;
             }
@@ -110,9 +119,14 @@ fn decide<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failu
         commands.skips.retain(|allowed| *allowed != sequence);
         commands.accepted_divergences.retain(|allowed| *allowed != sequence);
     });
-    // A standby that takes over without the decision would compute a different state.
-    while !streams.log.wait_for_notes(DECISION_POLL_INTERVAL) && lock(&shared.commands).stop.is_none() {
+    wait_for_standbys(shared, &streams.log);
+    Ok(())
+}
+
+/// Waits until the decisions are replicated. A standby that took over without them would compute a different
+/// state.
+fn wait_for_standbys<D: Declaration>(shared: &Shared<D>, log: &Stream) {
+    while !log.wait_for_notes(DECISION_POLL_INTERVAL) && lock(&shared.commands).stop.is_none() {
         shared.signals.supervisor.wait(Duration::from_millis(10));
     }
-    Ok(())
 }

@@ -5,17 +5,18 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::{HOLD_PREFIX, Start, Stream};
+use disruptor_engine::{HOLD_PREFIX, Start};
 
 use super::feeder::Feeder;
-use super::live::Run;
+use super::live::{Preconditions, Run};
 use super::snapshots::SnapshotWriter;
+use super::{checks, effects};
 use crate::collector::Setup;
 use crate::decisions::Decisions;
 use crate::declaration::{Declaration, StageKind};
 use crate::failure::Failure;
 use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
-use crate::ports::{EffectPort, Ports};
+use crate::ports::Ports;
 use crate::processes::gather;
 use crate::replies::Replies;
 use crate::sequencer::{Cursor, Sequencer, check_version};
@@ -24,8 +25,6 @@ use crate::snapshot::{Snapshot, Store};
 use crate::status::SnapshotStatus;
 use crate::sync::{catch, lock, time};
 use crate::wiring::{Launched, Wiring};
-
-pub(super) const EFFECT_PREFIX: &str = "effect-";
 
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
@@ -38,7 +37,8 @@ pub(super) fn start<D: Declaration>(
     let hold =
         outputs.position(&format!("{HOLD_PREFIX}service"), first_output).map_err(outputs::unavailable)?;
     let (written, mut problem) = (Written::find(outputs)?, None);
-    let loaded = store.load(written, config.ignores_snapshots, &mut problem)?;
+    let mut has_newer_snapshot = config.ignores_snapshots;
+    let loaded = store.load(written, config.ignores_snapshots, (&mut problem, &mut has_newer_snapshot))?;
     let snapshot = loaded.as_ref().map(|(Snapshot { cursor, .. }, bytes)| SnapshotStatus {
         next: cursor.next,
         time: time(cursor.time),
@@ -50,6 +50,22 @@ pub(super) fn start<D: Declaration>(
         None => (Cursor::START, Produced::NONE, Replies::default(), None),
     };
     check_version(cursor.version, config.version)?;
+    checks::states_are_declared::<D>(states.as_deref().unwrap_or_default(), config)?;
+    let is_unstarted = |name: &&String| {
+        D::STAGES.iter().any(|info| info.name == *name && info.kind == StageKind::State)
+            && !decisions.new_stages.contains_key(*name)
+            && !states.iter().flatten().any(|saved| saved.stage == **name)
+    };
+    let preconditions = Preconditions {
+        // Reading the snapshots again is only necessary if recovery has passed over one of them.
+        handled_below: match written {
+            _ if has_newer_snapshot => checks::handled_below(log, written)?,
+            Written::UpTo(sequence, _) => sequence + 1,
+            Written::Count(_) => 0,
+        },
+        unstarted: config.new_stages.iter().filter(is_unstarted).cloned().collect(),
+    };
+    let tail = outputs::read_tail(outputs, cursor.next.max(decisions.accepted_below))?;
     shared.gate.set_processed(cursor.next);
     shared.update(|current| {
         let status = &mut current.status;
@@ -59,7 +75,8 @@ pub(super) fn start<D: Declaration>(
     });
 
     let (sender, parts) = channel();
-    let ports = Arc::new(Ports::new(D::STAGES, effects::<D>(log)?, Arc::clone(&shared.signals), sender));
+    let ports =
+        Arc::new(Ports::new(D::STAGES, effects::open::<D>(log)?, Arc::clone(&shared.signals), sender));
     ports.version.set(cursor.version.into());
     ports.outputs.set(produced.count as i64);
     let (skipped, accepted_below) = (decisions.skipped_inputs(), decisions.accepted_below);
@@ -69,7 +86,7 @@ pub(super) fn start<D: Declaration>(
         replies,
         // The log recognises a retry before the collector answers it, and calls in flight pass in between.
         reply_window: log.id_window() + 2 * log.ring_size() as i64,
-        writer: OutputWriter::new(outputs.publisher(), written, produced),
+        writer: OutputWriter::new(outputs.publisher(), written, tail, produced),
         skipped: skipped.clone(),
         accepted_below,
         max_entry_bytes: log.max_event_bytes(),
@@ -116,26 +133,5 @@ pub(super) fn start<D: Declaration>(
         }
     }
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
-    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, join))
-}
-
-/// Opens the positions of the effects. An effect that is new to the log starts at the end of the log, so that
-/// adding an effect doesn't run it for old calls.
-fn effects<D: Declaration>(log: &Stream) -> Result<Vec<EffectPort>, Failure> {
-    let effects = D::STAGES.iter().enumerate().filter(|(_, info)| info.kind == StageKind::Effect);
-    effects
-        .map(|(stage, info)| {
-            let position = log.position(&position_name(info.name), log.next_sequence());
-            Ok(EffectPort::new(stage, Some(position.map_err(Failure::storage)?)))
-        })
-        .collect()
-}
-
-/// Returns the name of an effect's position. Names of positions are ASCII, but names of stages may not be.
-pub(super) fn position_name(stage: &str) -> String {
-    let escape = |letter: char| match letter {
-        'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),
-        _ => format!("-{:x}", u32::from(letter)),
-    };
-    EFFECT_PREFIX.to_owned() + &stage.chars().map(escape).collect::<String>()
+    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, join, preconditions))
 }

@@ -81,7 +81,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                     bytes: bytes.map_err(Failure::storage)?,
                 })
             });
-            Ok((Snapshot { cursor, produced, replies, states: states.collect::<Result<_, _>>()? }, longest))
+            Ok((Snapshot::new(cursor, produced, replies, states.collect::<Result<_, _>>()?), longest))
         };
         Some(finish())
     }

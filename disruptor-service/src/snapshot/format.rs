@@ -35,6 +35,12 @@ impl Saved {
 }
 
 impl Snapshot {
+    /// Creates a snapshot. It leaves out the empty parts, which belong to new stages that haven't started.
+    pub(crate) fn new(cursor: Cursor, produced: Produced, replies: Replies, mut states: Vec<Saved>) -> Self {
+        states.retain(|saved| !saved.bytes.is_empty());
+        Self { cursor, produced, replies, states }
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (Cursor { next, time, version }, Produced { count, last }) = (self.cursor, self.produced);
         let mut bytes = FORMAT.to_le_bytes().to_vec();

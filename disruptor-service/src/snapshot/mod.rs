@@ -4,5 +4,5 @@ mod format;
 mod store;
 
 pub(crate) use format::{Saved, Snapshot};
-pub(crate) use store::{NOTES, Store};
+pub(crate) use store::{NOTES, Store, newest_snapshot};
 pub use store::{first_output, first_output_for};

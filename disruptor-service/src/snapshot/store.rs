@@ -33,6 +33,22 @@ pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Fail
     counts.find(|count| *count <= needed).map_or_else(|| first_output(log), Ok)
 }
 
+/// Returns the sequence at which the newest snapshot ends, even if the log doesn't reach that far.
+pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
+    let mut newest = 0;
+    for name in NOTES {
+        // The note's own sequence is the log's end at the time of writing, so the contents must be read.
+        match log.note(name) {
+            Ok(Some(bytes)) => {
+                newest = newest.max(Snapshot::head(&bytes).map_or(0, |(cursor, ..)| cursor.next))
+            }
+            Ok(None) | Err(Error::Damaged { .. }) => {}
+            Err(error) => return Err(Failure::storage(error)),
+        }
+    }
+    Ok(newest)
+}
+
 /// A stored snapshot from which the log can be replayed.
 struct Candidate {
     note: usize,
@@ -43,6 +59,15 @@ struct Candidate {
 
 /// Returns the usable snapshots, the newest first. `problem` reports a damaged snapshot.
 fn candidates(log: &Stream, problem: &mut Option<String>) -> Result<Vec<Candidate>, Failure> {
+    read_candidates(log, problem, &mut false)
+}
+
+/// Also sets `is_ahead` if a snapshot ends beyond the log.
+fn read_candidates(
+    log: &Stream,
+    problem: &mut Option<String>,
+    is_ahead: &mut bool,
+) -> Result<Vec<Candidate>, Failure> {
     let replayable = log.first_sequence().map_err(Failure::storage)?..=log.next_sequence();
     let mut candidates = Vec::new();
     for (note, name) in NOTES.into_iter().enumerate() {
@@ -56,6 +81,7 @@ fn candidates(log: &Stream, problem: &mut Option<String>) -> Result<Vec<Candidat
             Err(error) => return Err(Failure::storage(error)),
         };
         let (cursor, produced, _) = Snapshot::head(&bytes)?;
+        *is_ahead |= cursor.next > *replayable.end();
         if replayable.contains(&cursor.next) {
             candidates.push(Candidate { note, next: cursor.next, produced, bytes });
         }
@@ -86,9 +112,10 @@ impl Store {
         &self,
         written: Written,
         ignores_snapshots: bool,
-        problem: &mut Option<String>,
+        (problem, is_ahead): (&mut Option<String>, &mut bool),
     ) -> Result<Option<(Snapshot, usize)>, Failure> {
-        let candidates = if ignores_snapshots { Vec::new() } else { candidates(&self.log, problem)? };
+        let candidates =
+            if ignores_snapshots { Vec::new() } else { read_candidates(&self.log, problem, is_ahead)? };
         if let Some(found) = candidates.iter().find(|candidate| written.includes(candidate.produced)) {
             return Ok(Some((Snapshot::decode(&found.bytes)?, found.bytes.len())));
         }

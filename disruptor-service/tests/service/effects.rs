@@ -113,3 +113,30 @@ fn a_new_effect_starts_at_the_end_and_sees_the_end_of_every_batch() {
     let quiet = Quiet {}.service().log(options()).outputs(options()).start(&scratch).expect("recovered");
     until("the removed effect has no position", || quiet.log().expect("attached").consumers().is_empty());
 }
+
+disruptor! {
+    struct Failing;
+    event: Number;
+    input: input: u64;
+    reply: reply: u64;
+    double(&input, &mut reply) = |input, reply| *reply = 2 * input;
+    store(&input: u64) { effect };
+    < journal -> double -> store >
+}
+
+#[test]
+fn pending_effects_survive_a_damaged_position_and_a_build_without_the_effect() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let failing = Failing { store: |_: &u64| Err("down") }.service().start(&scratch).expect("started");
+    drop(failing.call(&7));
+    until("the effect has failed", || failing.status().phase == Phase::Failed);
+    drop(failing);
+
+    let error = Quiet {}.service().start(&scratch).expect_err("an effect is pending").to_string();
+    assert!(error.contains("at sequence 0: this build lacks the effect `store`"), "{error}");
+
+    std::fs::write(scratch.path().join("log/consumers/effect-store/position"), "junk").expect("written");
+    let (sender, stored) = std::sync::mpsc::channel();
+    let _repaired = Failing { store: move |input: &u64| sender.send(*input) }.service().start(&scratch);
+    assert_eq!(testkit::within("the effect runs", move || stored.recv()), Ok(7));
+}

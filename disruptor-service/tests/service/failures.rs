@@ -27,7 +27,7 @@ fn poisoned() -> tempfile::TempDir {
         interrupted.may_be_applied() && interrupted.to_string().contains("at sequence 1"),
         "{interrupted}"
     );
-    let failure = failure_of(&bank);
+    let failure = bank.status().failure.expect("the status has the failure before the callers do");
     assert_eq!(
         failure.to_string(),
         "stage `business` stopped the service at sequence 1: panicked: poisoned; deploy a fix, or skip that sequence"
@@ -60,14 +60,33 @@ fn a_skip_holds_in_every_later_replay_even_after_a_fix() {
 }
 
 #[test]
-fn a_forced_skip_needs_no_failure_and_ignores_sequences_beyond_the_log() {
+fn a_forced_skip_needs_no_failure_but_never_applies_to_a_handled_or_future_call() {
     let scratch = poisoned();
     let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
-    for builder in [fixed().force_skip(1).force_skip(1_000), fixed()] {
+    for wrong in [0, 1_000] {
+        assert_eq!(refused(fixed().force_skip(wrong).start(&scratch)).kind, FailureKind::Settings);
+    }
+    for builder in [fixed().force_skip(1), fixed(), fixed().force_skip(1)] {
         let bank = builder.start(&scratch).expect("recovered");
         assert_eq!((outputs(&bank), bank.status().skips.len()), (vec!["1=5".into(), "1=11".into()], 1));
         crash(bank);
     }
+}
+
+#[test]
+fn a_fix_that_changes_answered_calls_is_detected_without_waiting_for_hashes() {
+    let fixed = || bank_of(Build { is_fixed: true, favours: Some(1), ..Build::default() });
+    let scratch = poisoned();
+    let failure = refused(fixed().start(&scratch));
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(0)));
+
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = bank().start(&scratch).expect("started");
+    first.call_batch(&[Add(2, 1), Add(1, 1)]).expect("replies");
+    crash(first);
+    let failure = refused(fixed().start(&scratch));
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(1)));
+    assert_eq!(ledger(&fixed().accept_divergence(1).start(&scratch).expect("accepted")).balances[&1], 2);
 }
 
 #[test]

@@ -121,6 +121,52 @@ fn retention_follows_the_snapshots_and_keeps_recent_ids() {
 }
 
 #[test]
+fn a_log_that_is_behind_its_outputs_or_its_snapshot_is_refused() {
+    for removed in [&["log"][..], &["log/journal", "outputs"]] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        add(&bank().start(&scratch).expect("started"), 3);
+        removed.iter().for_each(|path| fs::remove_dir_all(scratch.path().join(path)).expect("removed"));
+        assert_eq!(kind(bank().start(&scratch)), FailureKind::LogBehind, "{removed:?}");
+    }
+}
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Ratio(f64);
+
+disruptor_service::stored_as_json!(Ratio);
+disruptor_service::state_as_json!(Ratio);
+
+#[derive(Default)]
+struct Division {
+    divisor: Ratio,
+    reply: u64,
+}
+
+disruptor! {
+    struct Divider;
+    event: Division;
+    input: divisor: Ratio;
+    reply: reply: u64;
+    divide(&divisor, &mut reply) { state: Ratio } = |ratio, divisor, reply| (ratio.0, *reply) = (1.0 / divisor.0, 1);
+    < journal -> divide >
+}
+
+#[test]
+fn numbers_that_json_cannot_hold_reach_neither_the_log_nor_a_snapshot() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let start = || Divider { divide: Ratio(0.0) }.service().log(options()).outputs(options()).start(&scratch);
+    let divider = start().expect("started");
+    assert!(!divider.call(&Ratio(f64::NAN)).expect_err("JSON has no NaN").may_be_applied());
+    divider.call(&Ratio(0.0)).expect("a reply");
+    let error = divider.snapshot().expect_err("JSON has no infinity").to_string();
+    assert!(error.contains("can't load the state that it has saved"), "{error}");
+    drop(divider);
+    assert!(
+        start().expect("replayed").query(|ratio: &Ratio| ratio.0.is_infinite()).expect("an answer").value
+    );
+}
+
+#[test]
 fn outputs_that_are_missing_are_computed_again() {
     let scratch = tempfile::tempdir().expect("a directory");
     add(&bank().start(&scratch).expect("started"), 3);
@@ -211,4 +257,16 @@ fn all_stages_share_one_snapshot_and_a_new_stage_must_be_announced() {
         assert_eq!(sums, [round * 20_100; 3]);
         service.detach();
     }
+    let replayed = three().ignore_snapshots().start(&scratch).expect("replayed");
+    assert_eq!(
+        replayed.query(|sum: &Beside| sum.0).expect("an answer").value,
+        5 * 20_100,
+        "it starts as before"
+    );
+    drop(replayed);
+    assert_eq!(three().replay(&scratch).verify().expect("replayed").difference, None);
+
+    let one = || One { total: Sum(0) }.service().log(options()).outputs(options());
+    assert_eq!(kind(one().removed_stage("beside").start(&scratch)), FailureKind::Settings);
+    one().removed_stage("beside").removed_stage("sharded").start(&scratch).expect("recovered");
 }
