@@ -19,6 +19,9 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a request retries while the ring is full or its key is claimed.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The longest delay between two attempts to publish a small request.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The maximum number of idle publishers that a pipeline keeps for later requests.
 const MAX_IDLE_PUBLISHERS: usize = 64;
 
@@ -76,25 +79,30 @@ impl Hosted {
         published
     }
 
-    /// Publishes events with consecutive sequences. If the ring is full, this waits until there is room.
+    /// Publishes events with consecutive sequences. If the ring is full or the pipeline is waking, this
+    /// waits.
     pub(crate) async fn publish<'a>(
         &self,
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        let (mut deadline, mut retried) = (None, None::<Instant>);
+        let (mut began, mut retried) = (None, None::<Instant>);
         loop {
             match self.try_publish(key, messages.clone()) {
-                Err(PublishError::Full)
-                    if Instant::now() < *deadline.get_or_insert_with(|| Instant::now() + FULL_TIMEOUT) =>
-                {
-                    // Each attempt encodes the events again, so a large request retries less often.
-                    let spent = retried.map_or(Duration::ZERO, |retried| retried.elapsed());
-                    tokio::time::sleep(POLL_INTERVAL.max(4 * spent)).await;
-                    retried = Some(Instant::now());
-                }
+                Err(PublishError::Full) => {}
                 published => return published,
             }
+            let waited = began.get_or_insert_with(Instant::now).elapsed();
+            if waited >= FULL_TIMEOUT {
+                let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
+                let is_idle = self.pipeline.stream().idle_since().is_some();
+                return Err(if is_idle { PublishError::Unavailable { reason } } else { PublishError::Full });
+            }
+            // Each attempt encodes the events again, so a large request retries less often. So does a request
+            // that has waited for long, because thousands of requests may be waiting for idle pipelines.
+            let spent = retried.map_or(Duration::ZERO, |retried| retried.elapsed());
+            tokio::time::sleep((waited / 16).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL).max(4 * spent)).await;
+            retried = Some(Instant::now());
         }
     }
 
