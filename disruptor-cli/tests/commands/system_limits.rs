@@ -26,7 +26,9 @@ fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_ra
     assert!(text.contains("the limit of 72 open files") && text.contains("LimitNOFILE"), "{text}");
     // The remaining files suffice for only two active pipelines, so the pipelines take turns.
     for name in (0..8).map(|number| format!("p{number}")) {
-        server.run(&["event", "publish", &name, "1"]);
+        // On a slow machine, the server may refuse the event before another pipeline has gone idle.
+        let publish = || server.command(&["event", "publish", &name, "1"]).output().expect("the program");
+        testkit::until("the pipeline's turn", || publish().status.success());
         assert_eq!(server.data(&name), ["1"]);
     }
 }

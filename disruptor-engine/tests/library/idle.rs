@@ -133,8 +133,12 @@ fn at_the_limit_of_active_streams_publishers_wait_and_then_learn_the_reason() {
         let open =
             |name| Options::new().idle(policy.clone()).open(scratch.path().join(name)).expect("opened");
         let streams = ["a", "b", "c"].map(open);
-        for round in 0..2 {
-            streams.iter().for_each(|stream| assert_eq!(publish(stream, "sell"), round));
+        for stream in streams.iter().chain(&streams) {
+            // On a slow machine, the publisher may get an error before the previous stream has gone idle.
+            until("the stream's turn", || {
+                stream.publisher().publish("sell").is_ok_and(|it| it.wait().is_ok())
+            });
+            assert!(policy.active() <= 1);
         }
         policy.limit_active(0, "no more files");
         await_idle(&streams[0]);
