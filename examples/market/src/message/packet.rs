@@ -94,9 +94,10 @@ pub struct Replies(pub Vec<Reply>);
 impl Encode for Replies {
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
         for Reply { id, filled, resting, refusal } in &self.0 {
-            let mut bytes = [refusal.map_or(u8::MAX, |refusal| refusal as u8); 25];
-            bytes[..24].copy_from_slice([*id, *filled, *resting].map(u64::to_le_bytes).as_flattened());
-            into.put(&bytes);
+            for number in [id, filled, resting] {
+                into.put(&number.to_le_bytes());
+            }
+            into.put(&[refusal.map_or(u8::MAX, |refusal| refusal as u8)]);
         }
         Ok(())
     }

@@ -3,7 +3,9 @@
 
 mod property;
 
+use disruptor_service::State;
 use market::feed::mix;
+use market::matching::Matching;
 
 use crate::common::frame;
 
@@ -51,7 +53,14 @@ fn no_bytes_from_a_client_break_the_session_or_the_accounts() {
             input.splice(at..at + below(4), piece.iter().copied());
         }
         let checked = std::panic::catch_unwind(|| property::check(&input));
-        trades += checked.unwrap_or_else(|_| panic!("seed {seed}, run {run}: {}", input.escape_ascii()));
+        let matching = checked.unwrap_or_else(|_| panic!("seed {seed}, run {run}: {}", input.escape_ascii()));
+        trades += matching.accounts.trades;
+
+        let (mut saved, mut loaded, mut saved_again) = (Vec::new(), Matching::default(), Vec::new());
+        matching.save(&mut saved).expect("saved");
+        loaded.load(&saved).expect("loaded");
+        loaded.save(&mut saved_again).expect("saved");
+        assert_eq!((loaded, saved_again), (matching, saved), "a snapshot must keep the whole state");
     }
     assert!(trades > runs / 2, "only {trades} trades: too few inputs reach the books");
 }

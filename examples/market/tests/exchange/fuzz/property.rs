@@ -48,8 +48,8 @@ impl Venue for Outputs {
 }
 
 /// Uses the input twice: as the bytes of a connection, and as the messages of a session, one on each line.
-/// Returns the number of trades.
-pub(crate) fn check(input: &[u8]) -> u64 {
+/// Returns the state that the messages have led to.
+pub(crate) fn check(input: &[u8]) -> Matching {
     assert_eq!(decode([input]), decode(input.chunks(1 + input.len() % 7)), "packet sizes must not matter");
 
     let logon = decode([&complete(b"35=A|108=1", 1)[..]]).remove(0).expect("a message");
@@ -102,5 +102,5 @@ pub(crate) fn check(input: &[u8]) -> u64 {
     let resting = matching.books.orders().map(|order| (order.account, risk::signed(order, order.quantity)));
     positions.chain(resting).for_each(|(account, quantity)| *rest.entry(account).or_default() -= quantity);
     assert!(rest.values().all(|rest| *rest == 0), "{rest:?}");
-    matching.accounts.trades
+    matching
 }
