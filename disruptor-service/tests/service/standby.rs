@@ -99,3 +99,26 @@ fn a_standby_with_a_different_state_is_found_by_the_hash_of_a_snapshot() {
     let failure = standby.bank.status().failure.expect("a failure");
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(snapshot.next - 1)));
 }
+
+#[test]
+fn an_effect_that_the_leader_lacks_does_not_hold_up_a_standby_and_starts_at_the_takeover() {
+    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
+    let leader = bank().start(scratch.path().join("a")).expect("started");
+    let mut standby = Standby::of(&leader, notifying(&notified), &scratch.path().join("b"));
+    let old = leader.call(&Add(1, 1)).expect("a reply");
+    let effects = || leader.log().expect("attached").note("effects").expect("readable");
+    until("the leader has listed its effects", || effects().as_deref() == Some(b"notify\n"));
+    // A leader without effects replicates an empty list, and no position.
+    standby.log.save_note("effects", b"").expect("saved");
+    standby.copy_entries();
+    let Standby { bank, log, source, replica } = standby;
+    let position = log.position("effect-notify", 0).expect("a position");
+    until("the effect has passed the call", || position.get() > old.sequence);
+
+    drop((source, replica));
+    log.lead();
+    bank.lead();
+    let new = bank.call(&Add(1, 1)).expect("a reply");
+    bank.stop().expect("no failure");
+    assert_eq!(*notified.lock().expect("not poisoned"), [new.sequence]);
+}
