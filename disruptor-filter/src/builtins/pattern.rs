@@ -235,13 +235,14 @@ mod tests {
     );
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 4 * ProptestConfig::default().cases, ..Default::default() })]
+        #![proptest_config(ProptestConfig::with_cases(4 * ProptestConfig::default().cases))]
+
         #[test]
         fn counting_the_repeats_changes_no_match(
             tokens in prop::collection::vec(TOKEN, 1..6),
             texts in prop::collection::vec(r"[aab+*\]é (=?]{0,6}", 8),
         ) {
-            let compile = |is_long| Compiled::new(&tokens.concat(), RegexOptions::REGEX_OPTION_NONE, is_long, 0);
+            let compile = |long| Compiled::new(&tokens.concat(), RegexOptions::REGEX_OPTION_NONE, long, 0);
             let (Ok(plain), Ok(counted)) = (compile(false), compile(true)) else { return Ok(()) };
             for text in texts {
                 prop_assert_eq!(plain.regex.find(&text), counted.regex.find(&text), "{:?}", text);
