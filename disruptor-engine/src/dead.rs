@@ -11,6 +11,7 @@ use crate::consumer::Start;
 use crate::envelope::Event;
 use crate::lock::lock;
 use crate::registry::Outcome;
+use crate::registry::outcome::{MAX_REASON_BYTES, cut_reason};
 use crate::stream::StreamCore;
 use crate::{
     ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
@@ -21,9 +22,6 @@ const DIRECTORY: &str = "dead";
 
 /// The maximum size of a dead letter, not counting its event.
 const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
-
-/// The length to which the reason of a dead letter or a rejection is cut.
-const MAX_REASON_BYTES: usize = 10_000;
 
 /// The events that a stream's consumers failed to handle. You can read them, change them and send them again.
 #[derive(Clone, Debug)]
@@ -221,11 +219,6 @@ impl DeadLetters {
         let letter = decode(&stored).ok_or(ConsumeError::Envelope { sequence: number })?;
         Ok(Some(take(&letter)))
     }
-}
-
-/// Returns the part of a reason that is stored.
-pub(crate) fn cut_reason(reason: &str) -> &str {
-    (0..=reason.len().min(MAX_REASON_BYTES)).rev().find_map(|end| reason.get(..end)).unwrap_or_default()
 }
 
 fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {

@@ -16,6 +16,7 @@ pub(crate) use supervised::Found;
 
 use crate::envelope::Event;
 use crate::lock::lock;
+use crate::registry::outcome::cut_reason;
 use crate::registry::{Counts, Named, Outcome};
 use crate::stream::StreamCore;
 use crate::stream::window::Batch;
@@ -359,7 +360,7 @@ impl Consumer {
     /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let (named, sequence, _) = self.last();
-        named.add_exception(sequence, Outcome::Rejected(crate::dead::cut_reason(&reason.into()).to_owned()))
+        named.add_exception(sequence, Outcome::Rejected(cut_reason(&reason.into()).to_owned()))
     }
 
     /// Returns the consumer's shared state, and its last event with its sequence.
