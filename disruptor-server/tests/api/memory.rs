@@ -108,14 +108,14 @@ fn requests_that_exceed_the_budget_together_take_turns() {
 #[test]
 fn a_slow_sender_gives_way_and_never_delays_small_requests() {
     let line = format!("\"{}", "x".repeat(3 * MIB));
-    for (media, begun) in [(JSON, &line[..100_000]), (LINES, &line[..])] {
+    for (media, begun, held) in [(JSON, &line[..100_000], 10 * MIB), (LINES, &line[..], 2 * line.len())] {
         let (_scratch, _server, address) = start("");
         let headers = format!("{media}\r\nContent-Length: {}\r\n", 5 * MIB);
         let mut slow = send_head(address, 1, &format!("POST {EVENTS}"), &headers);
         slow.write_all(begun.as_bytes()).expect("sent");
-        until("the slow sender holds most of the share", || used(address, "requests") >= 6 * MIB);
+        until("the slow sender holds most of the share", || used(address, "requests") == held);
         publish(address, "orders", JSON, event(20_000).as_bytes()).expect(200);
-        assert!(used(address, "requests") >= 6 * MIB, "nobody has needed its memory");
+        assert_eq!(used(address, "requests"), held, "nobody has needed its memory");
         until("a large request is stored", || publish(address, "other", JSON, &array(8)).status == 200);
         assert_refused(read_head(slow).end());
         assert!(!get(address, "/metrics").text().contains("disruptor_memory_refused_total 0"));
