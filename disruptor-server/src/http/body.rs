@@ -1,6 +1,7 @@
 //! Keeps the bodies of requests and responses within the memory budget.
 
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -31,6 +32,9 @@ const MAX_PIECEMEAL_BYTES: usize = MAX_SMALL_BYTES / COPIES;
 
 /// The longest time that a request waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time between two checks whether a client has received a large response.
+const SEND_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A sender's speed is measured over this many ticks. Ticks that a busy server misses aren't counted, so a
 /// slow server doesn't make its clients look slow.
@@ -336,8 +340,43 @@ pub(super) async fn reserve_response(app: &App, caller: Caller, response: Respon
     let Some(reservation) = app.memory.client(caller.0).try_reserve(Use::Requests, bytes as usize) else {
         return refuse(app, "the server has no memory for this response now").into_response();
     };
-    let (head, body) = response.into_parts();
+    let (mut head, body) = response.into_parts();
     // A body of known length is already in memory, so collecting it can't fail.
     let body = body.collect().await.unwrap_or_default().to_bytes();
-    Response::from_parts(head, Bytes::from_owner(Reserved { body, _reservation: Some(reservation) }).into())
+    let account = reservation.account().clone();
+    let reserved = Arc::new(Reserved { body, _reservation: Some(reservation) });
+    head.extensions.insert(Unsent { body: Arc::downgrade(&reserved), account });
+    Response::from_parts(head, Bytes::from_owner(SharedBody(reserved)).into())
+}
+
+struct SharedBody(Arc<Reserved>);
+
+impl AsRef<[u8]> for SharedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.body
+    }
+}
+
+/// Tells a connection that its response holds a reservation until the client has received it.
+#[derive(Clone)]
+pub(super) struct Unsent {
+    body: Weak<Reserved>,
+    account: Account,
+}
+
+impl Unsent {
+    /// Completes if the response is still unsent after [`SEND_TIMEOUT`] while requests wait for memory, or after
+    /// `timeout` in any case. The connection must then be closed.
+    pub(super) async fn stalled(self, timeout: Duration) {
+        let started = Instant::now();
+        loop {
+            tokio::time::sleep(SEND_TIMEOUT).await;
+            if self.body.strong_count() == 0 {
+                return std::future::pending().await;
+            }
+            if started.elapsed() >= timeout || self.account.is_contended(Use::Requests) {
+                return;
+            }
+        }
+    }
 }

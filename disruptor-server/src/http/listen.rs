@@ -4,9 +4,9 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::Cursor;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,7 @@ use super::socket::Socket;
 use super::{Shared, body, cors, guard, quick};
 use crate::clients::Client;
 use crate::tls::Acceptor;
+use crate::util::lock;
 
 /// The timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -191,6 +192,7 @@ async fn serve_with_hyper<S>(
     let stream = tokio::io::join(input.clone(), writer);
     let service = TowerToHyperService::new(router);
     let reads = AtomicBool::new(false);
+    let stalled = Mutex::new(None::<Pin<Box<dyn Future<Output = ()> + Send>>>);
     let route = |mut request: Request<Body>, caller: Caller| {
         request.extensions_mut().insert(caller);
         request.extensions_mut().insert(connection.clone());
@@ -213,6 +215,9 @@ async fn serve_with_hyper<S>(
             // While a response is streamed, the client may still be sending its body or WebSocket messages.
             let is_complete = response.body().size_hint().exact().is_some();
             input.expect_head(is_complete && response.status() != StatusCode::SWITCHING_PROTOCOLS);
+            if let Some(unsent) = response.extensions().get::<body::Unsent>() {
+                *lock(&stalled) = Some(Box::pin(unsent.clone().stalled(app.settings().limits.pause.0)));
+            }
             Ok::<_, Infallible>(response)
         })
     });
@@ -223,7 +228,10 @@ async fn serve_with_hyper<S>(
     let has_ended = poll_fn(|context| {
         // A broken connection isn't logged, because it affects only the client, and the client sees the error
         // itself.
-        if served.as_mut().poll(context).is_ready() || connection.is_abandoned(&input, context) {
+        if served.as_mut().poll(context).is_ready()
+            || connection.is_abandoned(&input, context)
+            || lock(&stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
+        {
             Poll::Ready(true)
         } else if app.is_stopping() {
             Poll::Ready(false)

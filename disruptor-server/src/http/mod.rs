@@ -300,15 +300,25 @@ struct Payload(Bytes);
 
 const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 
+/// Each of these characters can add a node to the tree of a parsed definition. A TOML table is the largest node.
+const NODE_MARKS: &[u8] = b"{[,.=:\n";
+const NODE_BYTES: usize = 1536;
+
 impl FromRequest<Shared> for Payload {
     type Rejection = Failure;
 
     async fn from_request(request: Request, app: &Shared) -> Result<Self, Failure> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
+        // The replacement data of a dead letter is an event, which isn't parsed into a tree.
+        let is_parsed = request.uri().path().rsplit('/').nth(1) != Some("dead");
         let mut memory = body::BodyMemory::new(app, "", caller);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
             body.ok_or_else(|| Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
+        if is_parsed {
+            let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
+            memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;
+        }
         Ok(Self(memory.attach_to(body)))
     }
 }
