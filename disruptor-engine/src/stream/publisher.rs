@@ -186,7 +186,7 @@ impl Publisher {
         let mut ids = lock(&core.ids);
         let (known, last_known) = ids.compare(key, digests)?;
         if known < digests.len() {
-            ids.make_room(|| core.next_sequence())?;
+            ids.make_room(|| core.end_of_id_window())?;
         }
         let mut buffer = String::new();
         for (index, message) in messages.enumerate().skip(known) {
@@ -267,7 +267,7 @@ impl Publisher {
             ends.push(append(&message, now, max_bytes, stored)?);
         }
         if let Some(ids) = ids.as_mut().filter(|_| !new_ids.is_empty()) {
-            ids.make_room(|| core.next_sequence())?;
+            ids.make_room(|| core.end_of_id_window())?;
         }
         let (epoch, first) = send(core, ring, stored, ends, waits, previous)?;
         if let (Some(mut ids), Some(first)) = (ids, first) {
@@ -280,6 +280,13 @@ impl Publisher {
 }
 
 impl StreamCore {
+    /// Returns the sequence at which the window of ids ends. The window also moves past the events that
+    /// retention has removed, because a restart forgets their ids anyway.
+    fn end_of_id_window(&self) -> Sequence {
+        let first = self.tail().first_sequence().unwrap_or(0);
+        self.next_sequence().max(first - 1 + self.options.id_window)
+    }
+
     #[inline]
     fn max_event_bytes(&self) -> usize {
         // Relaxed: the limit guards no other data.

@@ -38,3 +38,19 @@ fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs()
             .expect("committed");
     }
 }
+
+#[test]
+fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let account = disruptor_engine::memory::Budget::new(16 << 20).account("orders");
+    let options = Options::new().ring(64).memory(account).keep(Retention::Age(Duration::from_millis(1)));
+    let stream = options.open(scratch.path()).expect("opened");
+    let (hold, mut publisher) = (stream.position("hold", 0).expect("a position"), stream.publisher());
+    let mut publish = |number: u32| {
+        publisher.publish(disruptor_engine::Message::new("").id(&format!("{number:0>50000}"))).map(drop)
+    };
+    let refused = (0..10_000).find(|number| publish(*number).is_err()).expect("the budget is full");
+    hold.advance(stream.next_sequence());
+    hold.store().expect("stored");
+    until("a new id is accepted", || publish(refused).is_ok());
+}

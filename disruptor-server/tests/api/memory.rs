@@ -136,9 +136,30 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
         let answer = call(address, &format!("POST {target}"), &[JSON], &body).expect(413);
         assert!(answer.text().contains("more than 12 MiB of memory"), "{target}: {}", answer.text());
     }
+    // A definition's tree takes hundreds of times the size of its text.
+    let tables = format!("x=[{}1]", "{a=1},".repeat(300_000));
+    call(address, "POST /api/v1/validate", &["Content-Type: application/toml"], tables.as_bytes())
+        .expect(413);
     assert_eq!(publish(address, "orders", JSON, &array(20)).expect(200).json()["sequence"], 19);
     let lines = format!("{}\n", event(MIB / 2)).repeat(40);
     assert_eq!(publish(address, "orders", LINES, lines.as_bytes()).expect(200).json()["events"], 40);
+}
+
+#[test]
+fn a_client_that_never_reads_a_large_response_loses_its_reservation() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let config = scratch.path().join("server.yaml");
+    let text = "server: {memory: 128 MiB, limits: {read_timeout: 2 s}}\n\
+                pipelines: [{name: orders, stages: {field: {map: '.a'}}}]\n";
+    std::fs::write(&config, text).expect("written");
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data"));
+    let server = builder.config(config).start().expect("started");
+    let address = server.address();
+    publish(address, "orders", JSON, &array(28)).expect(200);
+    until("the strings are dead letters", || status(address)["stages"][0]["position"] == 28);
+    let mut stalled = send_head(address, 1, "GET /api/v1/disruptor/orders/dead", "");
+    std::io::Read::read_exact(&mut stalled, &mut [0]).expect("the response has begun");
+    until("the reservation is freed", || used(address, "requests") < MIB);
 }
 
 #[test]
