@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use disruptor_api::Definition;
-use disruptor_cluster::replication::move_aside;
+use disruptor_cluster::replication::{copy_id, move_aside, moved_aside};
 use disruptor_engine::{BoxError, Sequence, Stream, files};
 use disruptor_service::{Error, FailureKind, Phase};
 
@@ -30,6 +30,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file in the outputs stream's directory. It says that the replica wrote outputs, and then diverged.
 const DIVERGED: &str = "diverged";
+
+/// A file in the outputs stream's directory. It has the id of the log from which the outputs were computed,
+/// and the name of the last replica of that log that had been moved aside by then.
+const ORIGIN: &str = "origin";
 
 pub(super) struct Keeper {
     host: Arc<ServiceHost>,
@@ -132,6 +136,9 @@ impl Keeper {
         state: LogState,
         leads: bool,
     ) -> Result<Option<&'static str>, BoxError> {
+        if state == LogState::Restored && !has_origin(journal, outputs)? {
+            return Ok(Some("it was computed from a log that has been replaced"));
+        }
         let (open, marker) = (&mut self.open, outputs.directory().join(DIVERGED));
         match self.host.backend.phase() {
             (_, Some(FailureKind::OutputsBehind)) => return Ok(Some("it ends before the oldest snapshot")),
@@ -210,6 +217,21 @@ impl Cluster {
             _ => accept(),
         })
     }
+}
+
+/// Returns whether the outputs were computed from this replica of the log. Outputs without a recorded origin
+/// are new, or come from the local log that was converted.
+fn has_origin(journal: &Stream, outputs: &Stream) -> Result<bool, BoxError> {
+    let id = copy_id(journal.directory()).ok_or("the id of the replicated log can't be read")?.to_string();
+    let aside = moved_aside(journal.directory()).pop().unwrap_or_default();
+    let aside = aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let path = outputs.directory().join(ORIGIN);
+    if !path.exists() {
+        files::replace(&path, format!("{id} {aside}").as_bytes())?;
+    }
+    let origin = fs::read_to_string(path)?;
+    // An operator may have removed directories that were moved aside, so only a newer one counts.
+    Ok(origin.split_once(' ').is_some_and(|(known_id, known)| known_id == id && aside.as_str() <= known))
 }
 
 fn is_empty(stream: &Stream) -> Result<bool, BoxError> {
