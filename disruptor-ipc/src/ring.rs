@@ -119,6 +119,12 @@ impl Ring {
         !self.segment.has_name() && !self.has_ended()
     }
 
+    /// Removes the ring's file even if processes use the ring: see [`Options::replace`].
+    #[doc(hidden)]
+    pub fn unlink(self) {
+        self.segment.unlink();
+    }
+
     /// Returns the producer's process, followed by each stage's process.
     #[must_use]
     pub fn owners(&self) -> Vec<Owner> {

@@ -80,7 +80,7 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
-        self.ports.peers.receive(&self.ports);
+        self.ports.receive();
         self.setup.gate.take_callers(&mut self.callers);
         self.next_output = Sequence::MAX;
         for ((bytes, offset), port) in self.inboxes.iter_mut().zip(&self.ports.workers) {

@@ -21,8 +21,9 @@ pub(crate) struct Config {
     pub(crate) only_stages: Option<Vec<String>>,
     /// Where the stage processes find this process.
     pub(crate) directory: Option<PathBuf>,
+    /// The queries that this process answers for another process.
     #[cfg(all(feature = "processes", target_os = "linux"))]
-    pub(crate) queries: crate::processes::Queries,
+    pub(crate) queries: Vec<(String, crate::link::message::RunQuery)>,
     pub(crate) accepted_divergences: Vec<Sequence>,
 }
 
@@ -41,7 +42,7 @@ impl Default for Config {
             only_stages: None,
             directory: None,
             #[cfg(all(feature = "processes", target_os = "linux"))]
-            queries: crate::processes::Queries::default(),
+            queries: Vec::new(),
             accepted_divergences: Vec::new(),
         }
     }

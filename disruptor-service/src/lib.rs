@@ -14,7 +14,7 @@
 //! | `collector`, `replies`, `hashes`, `outputs` | the last stage, which delivers replies and outputs |
 //! | `run`, `shared` | the threads that recover, feed and supervise the ring |
 //! | [`simulation`], `replay`, `machine` | the same stages on one thread, for tests and for checking a stored log |
-//! | `processes` | stages in other processes, with the feature `processes` |
+//! | `places`, `link`, `processes` | stages in other processes, with the feature `processes` |
 
 mod abort;
 mod builder;
@@ -31,11 +31,14 @@ mod fields;
 mod gate;
 mod hashes;
 mod json;
+#[cfg(all(feature = "processes", target_os = "linux"))]
+mod link;
 mod machine;
 mod outputs;
 mod pending;
+mod places;
 mod ports;
-#[cfg_attr(not(all(feature = "processes", target_os = "linux")), path = "one_process.rs")]
+#[cfg(all(feature = "processes", target_os = "linux"))]
 mod processes;
 mod replay;
 mod replies;

@@ -4,16 +4,16 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use disruptor_engine::{Position, Receipt};
 use disruptor_journal::Sequence;
+use disruptor_pipeline::HandlerResult;
 
 use crate::declaration::{StageInfo, StageKind};
 use crate::failure::Failure;
 use crate::outputs::Produced;
-use crate::processes::Peers;
 use crate::replies::Replies;
 use crate::sequencer::Cursor;
 use crate::sync::{Waker, lock};
@@ -97,6 +97,31 @@ impl EffectPort {
     }
 }
 
+/// The other processes of a run. Each process has its own ports, and this trait copies between them.
+pub(crate) trait Peers: Any + Send + Sync {
+    /// Returns true in a process that only runs stages, and false in the process with the log.
+    fn is_stage_process(&self) -> bool;
+
+    /// In a stage process, sends what the stages have added to `ports`. A stage calls this before it passes
+    /// its slots on, so the main process can receive a slot's outputs by the time that it sees the slot.
+    fn send(&self, _ports: &Ports) -> HandlerResult {
+        Ok(())
+    }
+
+    /// In the main process, adds everything to `ports` that the stage processes have sent so far.
+    fn receive(&self, _ports: &Ports) {}
+
+    /// In the main process, returns true if a stage process runs this stage.
+    fn runs(&self, _stage: usize) -> bool {
+        false
+    }
+
+    /// In the main process, returns true if the ring has stopped because a process died.
+    fn is_death(&self, _failure: &disruptor_pipeline::Failure) -> bool {
+        false
+    }
+}
+
 /// The values that exist once for each service, rather than once for each run.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
@@ -145,7 +170,8 @@ pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
     pub(crate) effects: Vec<EffectPort>,
-    pub(crate) peers: Peers,
+    /// Set if the run has several processes.
+    pub(crate) peers: OnceLock<Arc<dyn Peers>>,
     pub(crate) parts: Sender<Part>,
     /// The records of hashes whose slots are on their way to the collector.
     pub(crate) hash_records: Mutex<VecDeque<Vec<u8>>>,
@@ -195,7 +221,7 @@ impl Ports {
             signals,
             workers: workers.collect(),
             effects,
-            peers: Peers::default(),
+            peers: OnceLock::new(),
             parts,
             hash_records: Mutex::default(),
             last_output: Mutex::default(),
@@ -212,6 +238,17 @@ impl Ports {
             sleeps_until: AtomicU64::new(0),
             failure: Mutex::default(),
         }
+    }
+
+    /// Adds everything that stages in other processes have sent so far.
+    pub(crate) fn receive(&self) {
+        if let Some(peers) = self.peers.get() {
+            peers.receive(self);
+        }
+    }
+
+    pub(crate) fn is_stage_process(&self) -> bool {
+        self.peers.get().is_some_and(|peers| peers.is_stage_process())
     }
 
     /// Returns the index in [`workers`](Self::workers) of a stage's worker.

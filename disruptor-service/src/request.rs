@@ -237,7 +237,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
         let run = self.queried_run()?;
-        if run.ports.peers.runs(stage) {
+        if run.ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
             let name = D::STAGES[stage].name;
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
             return Err(CallError::Invalid { reason });

@@ -261,7 +261,7 @@ impl Effect {
         let port = &self.ports.effects[self.port];
         loop {
             self.leads = self.ports.signals.leads.get();
-            if !self.leads && port.position.is_none() && !self.ports.peers.has_main_process() {
+            if !self.leads && port.position.is_none() && !self.ports.is_stage_process() {
                 // A replay or a simulated standby has no leader to wait for.
                 self.next = sequence + 1;
             }

@@ -11,10 +11,9 @@ use crate::config::Config;
 use crate::context::Context;
 use crate::decisions::Decisions;
 use crate::declaration::Declaration;
-use crate::expansion::Places;
 use crate::failure::{Failure, FailureKind};
+use crate::places::Places;
 use crate::ports::Ports;
-use crate::processes::Role;
 use crate::slot::Slot;
 use crate::snapshot::Saved;
 use crate::stages::{Effect, Plain, Stateful};
@@ -60,7 +59,9 @@ pub struct Wiring<D: Declaration> {
     pub(crate) collector: Option<Setup<D::Reply>>,
     /// The stages that other processes run.
     pub(crate) elsewhere: Vec<usize>,
-    pub(crate) role: Role,
+    /// This process's part, if the run has several processes.
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    pub(crate) role: Option<crate::link::Role>,
 }
 
 impl<D: Declaration> Wiring<D> {
@@ -74,14 +75,25 @@ impl<D: Declaration> Wiring<D> {
     ) -> Self {
         crate::abort::install_hook();
         let new_stages = config.new_stages.clone();
-        let (collector, elsewhere, role) = (None, Vec::new(), Role::Alone);
-        Self { ports, first, states, new_stages, decisions, max_output_bytes, collector, elsewhere, role }
+        Self {
+            ports,
+            first,
+            states,
+            new_stages,
+            decisions,
+            max_output_bytes,
+            collector: None,
+            elsewhere: Vec::new(),
+            #[cfg(all(feature = "processes", target_os = "linux"))]
+            role: None,
+        }
     }
 
     /// Returns true if some stages run in other processes.
+    #[cfg(all(feature = "processes", target_os = "linux"))]
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        !matches!(self.role, Role::Alone)
+        self.role.is_some()
     }
 
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].

@@ -31,6 +31,7 @@ pub fn kind_of<T>(_: &T) -> Kind<T> {
 pub fn read_together<T: ReadTogether>(_: &T) {}
 
 /// A field that still has the value of an older call.
+#[doc(hidden)]
 pub struct Stale<'a, T>(pub &'a mut T);
 
 impl<T: Clone> Stale<'_, T> {

@@ -2,8 +2,8 @@
 
 mod events;
 mod keys;
-mod placement;
 mod steps;
+mod wrappers;
 
 // The expansion takes these items from here, because the user's scope may have other items with their names.
 pub use std::option::Option::Some;
@@ -12,6 +12,7 @@ pub use std::result::Result::Ok;
 pub use disruptor_pipeline::HandlerResult;
 
 pub use crate::collector::Collector;
+pub use crate::places::Places;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub use crate::processes::{NotShareable, Starter};
 pub use crate::slot::{Header, Slot};
@@ -20,11 +21,11 @@ pub use crate::wiring::{Inline, Launched, Recipe, Wiring};
 pub use crate::{Builder, Context, Declaration, Failure, Keeps, StageInfo, StageKind};
 pub use events::{NotClone, Stale, default_event, kind_of, read_together, reset_all};
 pub use keys::{ShardKey, in_turn, key_function, worker_of};
-pub use placement::{InitialState, Places, collector, effect, plain, state};
 pub use steps::{
     Run, Shard, ShardConfig, Step, clearing, committing_stage, default_wait, one, shard, stage, step, wired,
     workers,
 };
+pub use wrappers::{InitialState, collector, effect, plain, state};
 
 /// Keeps the first of two groups of items. `disruptor-pipeline` has a macro that keeps the second group.
 #[doc(hidden)]

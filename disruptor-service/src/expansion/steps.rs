@@ -87,8 +87,10 @@ where
     let call = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
         // In both cases, later stages are about to get the slots that this stage has handled.
-        if end_of_batch || handled.is_err() {
-            ports.peers.send(&ports)?;
+        if (end_of_batch || handled.is_err())
+            && let Some(peers) = ports.peers.get()
+        {
+            peers.send(&ports)?;
         }
         handled
     };

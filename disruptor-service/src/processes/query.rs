@@ -1,6 +1,6 @@
 //! Queries that are values. Unlike a closure, a value can be sent to the process that has the state.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,11 +8,13 @@ use std::time::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::link::Asked;
-use super::message::{QueryError, Up};
 use crate::builder::Builder;
+use crate::config::Config;
 use crate::declaration::{Declaration, Keeps};
 use crate::error::CallError;
+use crate::link::downlink::{Asked, Links};
+use crate::link::message::{QueryError, Up};
+use crate::link::uplink::Uplink;
 use crate::pending::{Answer, Pending, promise};
 use crate::ports::Ports;
 use crate::request::{Request, combine};
@@ -41,10 +43,7 @@ fn name<Q>() -> String {
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }
 
-/// Decodes a query, runs it, and encodes its result.
-type Run = fn(&dyn std::any::Any, &[u8]) -> Result<Vec<u8>, QueryError>;
-
-fn run<Q: Query>(state: &dyn std::any::Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
+fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
     let differs = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
     let state = state.downcast_ref().ok_or_else(|| differs(&"it reads another state"))?;
     let query: Q = serde_json::from_slice(query).map_err(|error| differs(&error))?;
@@ -56,32 +55,28 @@ fn differs<Q>(error: &dyn fmt::Display) -> String {
     format!("the two processes don't agree on the query `{}`: {error}", name::<Q>())
 }
 
-/// The queries that a stage process answers.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Queries(Vec<(String, Run)>);
-
-impl Queries {
-    /// Queues a query for a worker, which runs it at the next marker.
-    pub(super) fn queue(&self, ports: &Arc<Ports>, (id, worker): (u64, usize), name: &str, query: &[u8]) {
-        let send = |ports: &Ports, message, payload: &[u8]| {
-            ports.peers.uplink.get().inspect(|uplink| uplink.send(ports, &message, payload));
-        };
-        let Some(&(_, run)) = self.0.iter().find(|(known, _)| known == name) else {
-            let reason =
-                format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
-            return send(ports, Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
-        };
-        // The ports own the query, so a strong reference would leak them.
-        let (weak, query) = (Arc::downgrade(ports), query.to_vec());
-        lock(&ports.workers[worker].queries).push(Box::new(move |state, sequence| {
-            let Some(ports) = weak.upgrade() else { return };
-            match run(state, &query) {
-                Ok(result) => send(&ports, Up::Answer { id, outcome: Ok(sequence) }, &result),
-                Err(error) => send(&ports, Up::Answer { id, outcome: Err(error) }, &[]),
-            }
-        }));
-        send(ports, Up::NeedsMarker { id }, &[]);
-    }
+/// In a stage process, queues a query for a worker, which runs the query at the next marker.
+pub(super) fn queue(
+    config: &Config,
+    (uplink, ports): (&Arc<Uplink>, &Arc<Ports>),
+    (id, worker): (u64, usize),
+    name: &str,
+    query: Vec<u8>,
+) {
+    let Some(&(_, run)) = config.queries.iter().find(|(known, _)| known == name) else {
+        let reason = format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
+        return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
+    };
+    // The ports own the query, so a strong reference to them would leak them.
+    let (answers, weak) = (Arc::clone(uplink), Arc::downgrade(ports));
+    lock(&ports.workers[worker].queries).push(Box::new(move |state, sequence| {
+        let Some(ports) = weak.upgrade() else { return };
+        match run(state, &query) {
+            Ok(result) => answers.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
+            Err(error) => answers.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
+        }
+    }));
+    uplink.tell(ports, &Up::NeedsMarker { id }, &[]);
 }
 
 impl<D: Declaration> Builder<D> {
@@ -90,7 +85,7 @@ impl<D: Declaration> Builder<D> {
     /// # Panics
     /// Panics if a query with the same name has already been registered.
     pub fn answers<Q: Query>(mut self) -> Self {
-        let (queries, name) = (&mut self.config.queries.0, name::<Q>());
+        let (queries, name) = (&mut self.config.queries, name::<Q>());
         assert!(
             queries.iter().all(|(known, _)| *known != name),
             "two queries are named `{name}`: rename one"
@@ -158,8 +153,8 @@ impl<D: Declaration> Request<'_, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<Q::Output>, CallError> {
         let (run, query) = (self.queried_run()?, Arc::clone(query));
-        let links = run.ports.peers.links();
-        let Some(link) = links.iter().find(|link| link.stages.contains(&stage)).cloned() else {
+        let links = run.ports.peers.get().and_then(|peers| (&**peers as &dyn Any).downcast_ref::<Links>());
+        let Some(link) = links.and_then(|links| links.of(stage)).cloned() else {
             return self.try_query(
                 (stage, worker),
                 &mut Some(move |state: &Q::State| query.run(state)),
@@ -197,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_name_has_no_modules() {
-        assert_eq!(name::<Queries>(), "Queries");
-        assert_eq!(name::<Vec<(String, Queries)>>(), "Vec<(String,Queries)>");
+        assert_eq!(name::<Config>(), "Config");
+        assert_eq!(name::<Vec<(String, Config)>>(), "Vec<(String,Config)>");
     }
 }

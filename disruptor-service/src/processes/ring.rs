@@ -11,11 +11,11 @@ use disruptor_pipeline::__private::{Pipeline, RingMemory, Single, StageSet, Wait
 use disruptor_pipeline::producers::Producer;
 use disruptor_pipeline::{Batch, Topology};
 
-use super::gather::{self, Role, STOP_POLL_INTERVAL};
-use super::link::{Link, status};
-use super::message::Down;
 use crate::declaration::Declaration;
 use crate::failure::{Failure, FailureKind};
+use crate::link::downlink::{Link, Links, lost, status};
+use crate::link::message::{Down, Start};
+use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
 use crate::slot::{Header, Slot};
 use crate::wiring::{Feed, Launched, Wiring};
 
@@ -41,6 +41,7 @@ type MemoryOf<E, const N: usize, const COUNT: usize> = RingMemory<Slot<E>, Singl
 
 /// Starts the pipeline of a service whose events have the type `E`. If `E` isn't [`Shareable`], rustc finds the
 /// methods of [`NotShareable`] instead of the inherent methods.
+#[doc(hidden)]
 pub struct Starter<E>(pub PhantomData<E>);
 
 /// The methods of a [`Starter`] for events that processes can't share.
@@ -78,14 +79,14 @@ impl<E: Shareable> Starter<E> {
         W: Wait,
         Producer<(MemoryOf<E, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
     {
-        match std::mem::take(&mut wiring.role) {
-            Role::Alone => Launched::new(pipeline.spawn()),
-            Role::Main { ring, links, is_stopping } => {
+        match wiring.role.take() {
+            None => Launched::new(pipeline.spawn()),
+            Some(Role::Main { ring, links, is_stopping }) => {
                 let options = options(&ring, wiring, pipeline.topology()).replace();
                 let launched = Launched::new(Ok(pipeline.create(options).map_err(Failure::storage)?))?;
                 connect(launched, wiring, &ring, links, &is_stopping)
             }
-            Role::Stages { ring } => {
+            Some(Role::Stages { ring }) => {
                 let options = options(&ring, wiring, pipeline.topology());
                 let running = pipeline.attach(options).map_err(not_attached)?;
                 let monitor = running.monitor();
@@ -101,7 +102,7 @@ fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) 
     // The ring's stages begin with those of the declaration. The others run with the collector.
     let is_here = |stage: usize| match stage < D::STAGES.len() {
         true => !wiring.elsewhere.contains(&stage),
-        false => !wiring.ports.peers.has_main_process(),
+        false => !wiring.ports.is_stage_process(),
     };
     let names = topology.stages.iter().map(|stage| stage.name);
     let here = names.clone().enumerate().filter(|(stage, _)| is_here(*stage)).map(|(_, name)| name);
@@ -132,9 +133,10 @@ fn connect<D: Declaration>(
     is_stopping: &dyn Fn() -> bool,
 ) -> Result<Launched<D>, Failure> {
     let ports = Arc::clone(&wiring.ports);
-    let (links, mut threads) = (ports.peers.links.get_or_init(|| links), Vec::new());
-    for link in links {
-        let started = gather::start(link, ring, wiring).and_then(|()| {
+    ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
+    let mut threads = Vec::new();
+    for link in &links {
+        let started = start(link, ring, wiring).and_then(|()| {
             let (link, ports) = (Arc::clone(link), Arc::clone(&ports));
             let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
             thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
@@ -142,7 +144,7 @@ fn connect<D: Declaration>(
         started.map_or_else(|failure| ports.fail(failure), |thread| threads.push(thread));
     }
     let failure = loop {
-        match ports.failure().or_else(|| is_stopping().then(gather::stopping)) {
+        match ports.failure().or_else(|| is_stopping().then(stopping)) {
             None if links.iter().any(|link| !link.is_ready.get()) => {
                 ports.signals.supervisor.wait(STOP_POLL_INTERVAL)
             }
@@ -150,12 +152,11 @@ fn connect<D: Declaration>(
         }
     };
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
-        let links = ports.peers.links();
         ports.is_stopping.set(true);
         // An effect that is waiting for the leader must give up, or the ring can't drain.
         links.iter().for_each(|link| drop(link.send(&Down::Status(status(&ports)), &[])));
         join(timeout);
-        ports.peers.receive(&ports);
+        ports.receive();
         links.iter().for_each(|link| link.close());
         // A thread that panicked has already printed its message.
         threads.into_iter().for_each(|thread| drop(thread.join()));
@@ -164,6 +165,25 @@ fn connect<D: Declaration>(
     // No slot has been published, and a stage without a process would never end.
     join(Duration::ZERO);
     Err(failure)
+}
+
+/// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
+fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
+    let is_its = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    for saved in wiring.states.iter().flatten().filter(|saved| is_its(&saved.stage)) {
+        link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes).map_err(|it| lost(link, &it))?;
+    }
+    let start = Start {
+        ring: ring.to_owned(),
+        stages: link.stages.clone(),
+        first: wiring.first,
+        has_snapshot: wiring.states.is_some(),
+        new_stages: wiring.new_stages.clone(),
+        decisions: wiring.decisions.clone(),
+        max_output_bytes: wiring.max_output_bytes,
+        status: status(&wiring.ports),
+    };
+    link.send(&Down::Start(start), &[]).map_err(|error| lost(link, &error))
 }
 
 /// A stage process publishes nothing.

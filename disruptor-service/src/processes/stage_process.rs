@@ -9,14 +9,15 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-use super::gather::Role;
-use super::message::{self, Down, Hello, Start, Status, Up};
-use super::socket::connect;
-use super::uplink::Uplink;
+use super::query::queue;
 use crate::builder::Builder;
 use crate::declaration::{Declaration, StageKind};
 use crate::error::Error;
 use crate::failure::{Failure, FailureKind};
+use crate::link::Role;
+use crate::link::message::{self, Down, Hello, Start, Status, Up};
+use crate::link::socket::connect;
+use crate::link::uplink::Uplink;
 use crate::ports::{EffectPort, Part, Ports};
 use crate::snapshot::Saved;
 use crate::sync::catch;
@@ -112,7 +113,8 @@ impl<D: Declaration> Builder<D> {
         let effects = effects.map(|stage| EffectPort::new(stage, None)).collect();
         let ports = Arc::new(Ports::new(D::STAGES, effects, Arc::default(), sender));
         let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
-        let uplink = ports.peers.uplink.get_or_init(|| Uplink::new(writer, &ports));
+        let uplink = &Arc::new(Uplink::new(writer, &ports));
+        ports.peers.get_or_init(|| Arc::clone(uplink) as _);
         apply(&start.status, &ports);
         let mut wiring = Wiring {
             ports: Arc::clone(&ports),
@@ -123,7 +125,7 @@ impl<D: Declaration> Builder<D> {
             max_output_bytes: start.max_output_bytes,
             collector: None,
             elsewhere: (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect(),
-            role: Role::Stages { ring: start.ring },
+            role: Some(Role::Stages { ring: start.ring }),
         };
         let launched = catch(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
@@ -132,7 +134,7 @@ impl<D: Declaration> Builder<D> {
                 Ok(Ok(launched)) => launched,
                 Ok(Err(failure)) if failure.kind == FailureKind::Version => return Err(failure.reason),
                 Ok(Err(failure)) | Err(failure) => {
-                    uplink.send(&ports, &Up::Failed(failure), &[]);
+                    uplink.tell(&ports, &Up::Failed(failure), &[]);
                     return Ok(());
                 }
             };
@@ -140,14 +142,14 @@ impl<D: Declaration> Builder<D> {
             let thread = thread::Builder::new().name(format!("{}/snapshots", D::NAME));
             let ports = &ports;
             match thread.spawn_scoped(scope, move || send_parts(&parts, uplink, ports)) {
-                Ok(_) => uplink.send(ports, &Up::Ready, &[]),
-                Err(error) => uplink.send(ports, &Up::Failed(Failure::storage(error)), &[]),
+                Ok(_) => uplink.tell(ports, &Up::Ready, &[]),
+                Err(error) => uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]),
             }
             while let Ok((message, payload)) = message::read(&mut reader) {
                 match message {
                     Down::Status(status) => apply(&status, ports),
                     Down::Ask { id, worker, name } => {
-                        self.config.queries.queue(ports, (id, worker), &name, &payload)
+                        queue(&self.config, (uplink, ports), (id, worker), &name, payload)
                     }
                     Down::Refused { .. } | Down::Saved { .. } | Down::Start(_) => break,
                 }
@@ -186,11 +188,11 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports) {
             Part::State { worker, frozen, pause } => {
                 let saved = frozen();
                 for chunk in saved.iter().flat_map(|bytes| bytes.chunks(CHUNK_BYTES)) {
-                    uplink.send(ports, &Up::StateChunk { worker }, chunk);
+                    uplink.tell(ports, &Up::StateChunk { worker }, chunk);
                 }
-                uplink.send(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
+                uplink.tell(ports, &Up::State { worker, pause, error: saved.err() }, &[]);
             }
-            Part::Effect => uplink.send(ports, &Up::Effect, &[]),
+            Part::Effect => uplink.tell(ports, &Up::Effect, &[]),
             _ => return,
         }
     }

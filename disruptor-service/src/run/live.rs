@@ -15,7 +15,6 @@ use crate::entry::Entry;
 use crate::failure::{Failure, FailureKind};
 use crate::outputs;
 use crate::ports::Part;
-use crate::processes::is_death;
 use crate::shared::{RunHandle, Shared, Stop};
 use crate::status::Phase;
 use crate::sync::{duration_nanos, lock, nanos};
@@ -116,9 +115,10 @@ impl<D: Declaration> Run<D> {
         }
         let stopped = self.handle.monitor.failure();
         // A stage in another process reports its failure before it stops the ring.
-        ports.peers.receive(ports);
+        ports.receive();
         if let Some(stopped) = stopped.filter(|_| ports.failure().is_none()) {
-            let kind = if is_death(&stopped) { FailureKind::Process } else { FailureKind::Effect };
+            let is_death = ports.peers.get().is_some_and(|peers| peers.is_death(&stopped));
+            let kind = if is_death { FailureKind::Process } else { FailureKind::Effect };
             // The wrappers record all failures except an effect's error and a panic in a hook.
             let effect = ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stopped.stage());
             let error = effect.and_then(|effect| lock(&effect.error).take()).filter(|_| !stopped.is_panic());

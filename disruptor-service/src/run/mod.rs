@@ -12,6 +12,8 @@
 mod checks;
 mod effects;
 mod feeder;
+#[cfg(all(feature = "processes", target_os = "linux"))]
+mod gather;
 mod live;
 mod recover;
 mod snapshots;
@@ -36,6 +38,12 @@ const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
+    run_until_stopped(shared, streams);
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    gather::remove_ring(&shared.config);
+}
+
+fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     let mut backoff = RETRY_BACKOFF;
     loop {
         lock(&shared.commands).restart = false;

@@ -17,7 +17,6 @@ use crate::declaration::{Declaration, StageKind};
 use crate::failure::Failure;
 use crate::outputs::{self, ENVELOPE_BYTES, OutputWriter, Produced, Written};
 use crate::ports::Ports;
-use crate::processes::gather;
 use crate::replies::Replies;
 use crate::sequencer::{Cursor, Sequencer, check_version};
 use crate::shared::{RunHandle, Shared, Streams};
@@ -96,7 +95,8 @@ pub(super) fn start<D: Declaration>(
         Wiring::new(Arc::clone(&ports), cursor.next, states, config, decisions, max_output_bytes);
     wiring.collector = Some(collector);
     wiring.elsewhere = lock(&shared.recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
-    gather(shared, &mut wiring)?;
+    #[cfg(all(feature = "processes", target_os = "linux"))]
+    super::gather::gather(shared, &mut wiring)?;
     let launched = catch(|| (lock(&shared.recipe).launch)(&mut wiring));
     let Launched { feed, monitor, join } =
         launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))??;

@@ -1,5 +1,6 @@
 //! Starts, stops, queries and failures of a service in several processes.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use disruptor_ipc::Shareable;
@@ -229,5 +230,10 @@ fn a_process_of_another_build_gives_up_and_the_service_keeps_waiting() {
     assert_rejected(Fused { add: Count(0) }.service().version(2).run_stages(&directory), "version 2");
     assert_rejected(OtherEvent { add: Count(0) }.service().run_stages(&directory), "Wider");
     until("the stages are missing", || service.status().missing_stages == ["copy", "add"]);
+    let metadata = directory.path().metadata().unwrap();
+    let ring =
+        || disruptor_ipc::Ring::open(format!("service-{:x}-{:x}", metadata.dev(), metadata.ino())).is_ok();
+    assert!(ring(), "the run that the other build joined has left its ring");
     service.stop().unwrap();
+    assert!(!ring());
 }

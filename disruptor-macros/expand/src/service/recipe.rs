@@ -65,7 +65,7 @@ pub(super) fn items(
                 let __is_shareable = ::core::option::Option::None;
             }
         }
-        let __places = __service::Places { stages: ::std::vec![#(#places),*], is_shareable: __is_shareable };
+        let __places = __service::Places::new(::std::vec![#(#places),*], __is_shareable);
         let __steps = move |#wiring| __service::wired((#(#steps,)*));
         let __inline_steps = __disruptor::Clone::clone(&__steps);
         let __launch = move |#wiring| {

@@ -8,11 +8,11 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::{Fatal, HandlerResult};
 
 use super::message::{Up, put};
-use crate::ports::Ports;
+use crate::ports::{Peers, Ports};
 use crate::sync::lock;
 use crate::timers::NEVER;
 
-pub(super) struct Uplink(Mutex<Writer>);
+pub(crate) struct Uplink(Mutex<Writer>);
 
 /// The connection, and what the main process has been told.
 struct Writer {
@@ -25,27 +25,31 @@ struct Writer {
 }
 
 impl Uplink {
-    pub(super) fn new(stream: UnixStream, ports: &Ports) -> Self {
+    pub(crate) fn new(stream: UnixStream, ports: &Ports) -> Self {
         let (timers, positions) = (vec![(NEVER, 0); ports.workers.len()], vec![0; ports.effects.len()]);
         Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
     }
 
-    /// Sends what the stages have added to the ports. After an error the stage must stop, because its slots
-    /// would otherwise reach the collector without their outputs.
-    #[inline(never)]
-    pub(super) fn send_changes(&self, ports: &Ports) -> HandlerResult {
-        let mut writer = lock(&self.0);
-        writer.put_changes(ports);
-        writer.flush().map_err(|error| Fatal::new(error).into())
-    }
-
     /// Sends the changes of the ports, and then this message.
-    pub(super) fn send(&self, ports: &Ports, message: &Up, payload: &[u8]) {
+    pub(crate) fn tell(&self, ports: &Ports, message: &Up, payload: &[u8]) {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);
         put(&mut writer.frames, message, payload);
         // An error means that the connection is closed. The thread that reads from it then ends the run.
         drop(writer.flush());
+    }
+}
+
+impl Peers for Uplink {
+    fn is_stage_process(&self) -> bool {
+        true
+    }
+
+    /// After an error the stage must stop, because its slots would reach the collector without their outputs.
+    fn send(&self, ports: &Ports) -> HandlerResult {
+        let mut writer = lock(&self.0);
+        writer.put_changes(ports);
+        writer.flush().map_err(|error| Fatal::new(error).into())
     }
 }
 

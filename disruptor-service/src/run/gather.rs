@@ -6,17 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::link::{Link, lost};
-use super::message::{self, Down, Hello, Start};
-use super::socket::Listener;
+use crate::config::Config;
 use crate::declaration::Declaration;
-use crate::failure::{Failure, FailureKind};
+use crate::failure::Failure;
+use crate::link::downlink::Link;
+use crate::link::message::{self, Down, Hello};
+use crate::link::socket::{Listener, ring_name};
+use crate::link::{Role, STOP_POLL_INTERVAL, stopping};
 use crate::shared::Shared;
 use crate::sync::lock;
 use crate::wiring::Wiring;
-
-/// How often a waiting supervisor checks whether the service has been told to stop.
-pub(super) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the main process waits for the first message of a connection, or for room in a socket.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,20 +23,8 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the main process waits for stage processes before it prints a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(3);
 
-/// The part that this process has in a run.
-#[derive(Default)]
-pub(crate) enum Role {
-    /// All stages run in this process.
-    #[default]
-    Alone,
-    /// The main process, which creates the ring.
-    Main { ring: String, links: Vec<Arc<Link>>, is_stopping: Box<dyn Fn() -> bool> },
-    /// A stage process, which attaches to the ring.
-    Stages { ring: String },
-}
-
 /// Waits for processes that run all the stages that this process doesn't run.
-pub(crate) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
+pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
     let Some(directory) = shared.config.directory.as_deref().filter(|_| !wiring.elsewhere.is_empty()) else {
         return Ok(());
     };
@@ -47,7 +34,7 @@ pub(crate) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         move || lock(&shared.commands).stop.is_some()
     };
     let listener = Listener::bind(directory).map_err(unusable)?;
-    let ring = listener.ring_name().map_err(unusable)?;
+    let ring = ring_name(directory).map_err(unusable)?;
     let (mut missing, mut links) = (wiring.elsewhere.clone(), Vec::new());
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
     let gathered = loop {
@@ -71,12 +58,16 @@ pub(crate) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         }
     };
     shared.update(|current| current.status.missing_stages.clear());
-    wiring.role = Role::Main { ring, links, is_stopping: Box::new(is_stopping) };
+    wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(is_stopping) });
     gathered
 }
 
-pub(super) fn stopping() -> Failure {
-    Failure::new(FailureKind::Process, "the service was stopped before all stages had started")
+/// Removes the ring of a run that ended before every stage had attached. Other rings remove themselves.
+pub(super) fn remove_ring(config: &Config) {
+    let name = config.directory.as_deref().and_then(|directory| ring_name(directory).ok());
+    if let Some(ring) = name.and_then(|name| disruptor_ipc::Ring::open(name).ok()) {
+        ring.unlink();
+    }
 }
 
 fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
@@ -106,23 +97,4 @@ fn admit<D: Declaration>(
     let stages: Vec<_> = missing.extract_if(.., |stage| hello.stages.contains(stage)).collect();
     let names: Vec<_> = stages.iter().map(|stage| D::STAGES[*stage].name).collect();
     Ok((!stages.is_empty()).then(|| Arc::new(Link::new(stream, stages, names.join("`, `")))))
-}
-
-/// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
-pub(super) fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
-    let is_its = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
-    for saved in wiring.states.iter().flatten().filter(|saved| is_its(&saved.stage)) {
-        link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes).map_err(|it| lost(link, &it))?;
-    }
-    let start = Start {
-        ring: ring.to_owned(),
-        stages: link.stages.clone(),
-        first: wiring.first,
-        has_snapshot: wiring.states.is_some(),
-        new_stages: wiring.new_stages.clone(),
-        decisions: wiring.decisions.clone(),
-        max_output_bytes: wiring.max_output_bytes,
-        status: super::link::status(&wiring.ports),
-    };
-    link.send(&Down::Start(start), &[]).map_err(|error| lost(link, &error))
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::{self, Read};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_journal::Sequence;
@@ -13,24 +13,53 @@ use disruptor_journal::Sequence;
 use super::message::{self, Down, QueryError, Status, Up};
 use super::socket::is_readable;
 use crate::failure::{Failure, FailureKind};
-use crate::ports::{Flag, Part, Ports};
+use crate::ports::{Flag, Part, Peers, Ports};
 use crate::sync::lock;
 
 /// How often a replica that isn't live sends the positions of the effects, if they have changed.
 const STATUS_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Takes a query's outcome, and its encoded result.
-pub(super) type Complete = Box<dyn FnOnce(Result<Sequence, QueryError>, &[u8]) + Send>;
+pub(crate) type Complete = Box<dyn FnOnce(Result<Sequence, QueryError>, &[u8]) + Send>;
 
 /// A query that a stage process hasn't answered yet.
-pub(super) struct Asked {
-    pub(super) send_marker: Box<dyn Fn() + Send>,
-    pub(super) complete: Complete,
+pub(crate) struct Asked {
+    pub(crate) send_marker: Box<dyn Fn() + Send>,
+    pub(crate) complete: Complete,
 }
 
+/// The links to all stage processes of a run.
+pub(crate) struct Links(pub(crate) Vec<Arc<Link>>);
+
+impl Links {
+    /// Returns the link to the process that runs this stage.
+    pub(crate) fn of(&self, stage: usize) -> Option<&Arc<Link>> {
+        self.0.iter().find(|link| link.stages.contains(&stage))
+    }
+}
+
+impl Peers for Links {
+    fn is_stage_process(&self) -> bool {
+        false
+    }
+
+    fn receive(&self, ports: &Ports) {
+        self.0.iter().for_each(|link| link.receive(ports));
+    }
+
+    fn runs(&self, stage: usize) -> bool {
+        self.of(stage).is_some()
+    }
+
+    fn is_death(&self, failure: &disruptor_pipeline::Failure) -> bool {
+        disruptor_ipc::Died::of(failure).is_some()
+    }
+}
+
+/// The link to one stage process.
 pub(crate) struct Link {
     /// The stages that the process runs.
-    pub(super) stages: Vec<usize>,
+    pub(crate) stages: Vec<usize>,
     /// The names of those stages, for messages.
     names: String,
     stream: UnixStream,
@@ -41,7 +70,7 @@ pub(crate) struct Link {
     inbox: Mutex<Inbox>,
     /// The next id and the open queries, or `None` once the link is closed.
     queries: Mutex<Option<(u64, HashMap<u64, Asked>)>>,
-    pub(super) is_ready: Flag,
+    pub(crate) is_ready: Flag,
     /// True once a message couldn't be sent.
     is_broken: Flag,
 }
@@ -55,11 +84,11 @@ struct Inbox {
 }
 
 /// Returns the failure of a run that has lost a process.
-pub(super) fn lost(link: &Link, reason: &dyn Display) -> Failure {
+pub(crate) fn lost(link: &Link, reason: &dyn Display) -> Failure {
     Failure::new(FailureKind::Process, format!("the process that runs `{}` is gone ({reason})", link.names))
 }
 
-pub(super) fn status(ports: &Ports) -> Status {
+pub(crate) fn status(ports: &Ports) -> Status {
     Status {
         leads: ports.signals.leads.get(),
         is_live: ports.is_live.get(),
@@ -69,7 +98,7 @@ pub(super) fn status(ports: &Ports) -> Status {
 }
 
 impl Link {
-    pub(super) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
+    pub(crate) fn new(stream: UnixStream, stages: Vec<usize>, names: String) -> Self {
         let (writing, inbox, queries) =
             (Mutex::default(), Mutex::default(), Mutex::new(Some(Default::default())));
         Self {
@@ -85,7 +114,7 @@ impl Link {
     }
 
     /// Sends a message. After an error the frame may be incomplete, so the connection is closed.
-    pub(super) fn send(&self, message: &Down, payload: &[u8]) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &Down, payload: &[u8]) -> io::Result<()> {
         let _writing = lock(&self.writing);
         message::write(&self.stream, message, payload).inspect_err(|_| {
             self.is_broken.set(true);
@@ -94,7 +123,7 @@ impl Link {
     }
 
     /// Sends a query. If the link closes first, `asked` is dropped.
-    pub(super) fn ask(&self, worker: usize, name: &str, query: &[u8], asked: Asked) {
+    pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], asked: Asked) {
         let id = lock(&self.queries).as_mut().map(|(id, open)| {
             *id += 1;
             open.insert(*id, asked);
@@ -107,7 +136,7 @@ impl Link {
     }
 
     /// The link's thread. It returns when either process closes the connection.
-    pub(super) fn run(&self, ports: &Ports) {
+    pub(crate) fn run(&self, ports: &Ports) {
         let mut sent = Status::default();
         loop {
             // The status of a live replica only changes when the run ends.
@@ -131,7 +160,7 @@ impl Link {
     }
 
     /// Adds everything to the ports that has arrived, without waiting for more.
-    pub(super) fn receive(&self, ports: &Ports) {
+    fn receive(&self, ports: &Ports) {
         match self.read(&mut lock(&self.inbox), ports) {
             Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),
             Ok(_) => {}
@@ -146,7 +175,7 @@ impl Link {
     }
 
     /// Closes the connection, which makes the stage process drop its stages. Open queries fail.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         drop(self.stream.shutdown(Shutdown::Both));
         let queries = lock(&self.queries).take();
         drop(queries);

@@ -2,6 +2,7 @@
 //!
 //! A frame has two lengths of 8 bytes each, a message in JSON, and a payload. Nothing here is stored.
 
+use std::any::Any;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
@@ -21,22 +22,22 @@ const LENGTHS_BYTES: usize = 16;
 
 /// The first message of a stage process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Hello {
+pub(crate) struct Hello {
     /// See [`build`].
-    pub(super) build: String,
+    pub(crate) build: String,
     /// The stages that the process can run.
-    pub(super) stages: Vec<usize>,
+    pub(crate) stages: Vec<usize>,
 }
 
 /// Describes what all processes must agree on. `disruptor-ipc` compares the graph and the event's layout.
-pub(super) fn build<D: Declaration>(version: u32) -> String {
+pub(crate) fn build<D: Declaration>(version: u32) -> String {
     let stages: Vec<_> = D::STAGES.iter().map(|stage| format!("{} ({:?})", stage.name, stage.kind)).collect();
     format!("`{}` version {version} with the stages {} (protocol {PROTOCOL})", D::NAME, stages.join(", "))
 }
 
 /// A message from the main process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Down {
+pub(crate) enum Down {
     /// The stage process has another build than this one.
     Refused {
         build: String,
@@ -58,30 +59,30 @@ pub(super) enum Down {
 
 /// What a stage process needs to create its stages.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Start {
-    pub(super) ring: String,
-    pub(super) stages: Vec<usize>,
-    pub(super) first: Sequence,
-    pub(super) has_snapshot: bool,
-    pub(super) new_stages: Vec<String>,
-    pub(super) decisions: Decisions,
-    pub(super) max_output_bytes: usize,
-    pub(super) status: Status,
+pub(crate) struct Start {
+    pub(crate) ring: String,
+    pub(crate) stages: Vec<usize>,
+    pub(crate) first: Sequence,
+    pub(crate) has_snapshot: bool,
+    pub(crate) new_stages: Vec<String>,
+    pub(crate) decisions: Decisions,
+    pub(crate) max_output_bytes: usize,
+    pub(crate) status: Status,
 }
 
 /// What effects need to know about the main process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Status {
-    pub(super) leads: bool,
-    pub(super) is_live: bool,
-    pub(super) is_stopping: bool,
+pub(crate) struct Status {
+    pub(crate) leads: bool,
+    pub(crate) is_live: bool,
+    pub(crate) is_stopping: bool,
     /// For each effect: its position, and whether the leader's build lacks the effect.
-    pub(super) effects: Vec<(Sequence, bool)>,
+    pub(crate) effects: Vec<(Sequence, bool)>,
 }
 
 /// A message from a stage process. `worker` and `effect` are indices in the [`Ports`](crate::ports::Ports).
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Up {
+pub(crate) enum Up {
     /// The stages have loaded their states, and wait for slots.
     Ready,
     Failed(#[serde(with = "FailureFields")] Failure),
@@ -126,8 +127,11 @@ pub(super) enum Up {
     },
 }
 
+/// Decodes a query, runs it on a state, and encodes its result.
+pub(crate) type RunQuery = fn(&dyn Any, &[u8]) -> Result<Vec<u8>, QueryError>;
+
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum QueryError {
+pub(crate) enum QueryError {
     Invalid(String),
     Panicked(String),
 }
@@ -142,7 +146,7 @@ struct FailureFields {
 }
 
 /// Appends a frame.
-pub(super) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
+pub(crate) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
     let start = into.len();
     into.extend([0; 8]);
     into.extend((payload.len() as u64).to_le_bytes());
@@ -153,14 +157,14 @@ pub(super) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) 
 }
 
 /// Writes a frame.
-pub(super) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
+pub(crate) fn write(mut to: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
     let mut frame = Vec::new();
     put(&mut frame, message, payload);
     to.write_all(&frame)
 }
 
 /// Reads a frame, and blocks until it is complete.
-pub(super) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
+pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, Vec<u8>)> {
     // A wrong length must not allocate memory, so the buffer only grows as the bytes arrive.
     let mut take = |length: u64| {
         let mut bytes = Vec::new();
@@ -175,7 +179,7 @@ pub(super) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
 }
 
 /// Takes the JSON and the payload of the first frame, if the frame is complete.
-pub(super) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+pub(crate) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut fields = Fields(bytes);
     let (message, payload) = (usize::try_from(fields.u64()?).ok()?, usize::try_from(fields.u64()?).ok()?);
     let frame = (fields.take(message)?, fields.take(payload)?);

@@ -17,20 +17,25 @@ fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
 
+/// Returns the name of the service's ring. Every run replaces the ring, so crashes leave one file at most.
+pub(crate) fn ring_name(directory: &Path) -> io::Result<String> {
+    fs::metadata(directory).map(|metadata| format!("service-{:x}-{:x}", metadata.dev(), metadata.ino()))
+}
+
 /// Connects to the main process.
-pub(super) fn connect(directory: &Path) -> io::Result<UnixStream> {
+pub(crate) fn connect(directory: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(address(&File::open(directory)?))
 }
 
 /// The socket of the main process. Dropping it removes its file.
-pub(super) struct Listener {
+pub(crate) struct Listener {
     directory: File,
     socket: UnixListener,
 }
 
 impl Listener {
     /// Replaces the socket of an earlier process. The caller holds the lock of the log, so that process is gone.
-    pub(super) fn bind(directory: &Path) -> io::Result<Self> {
+    pub(crate) fn bind(directory: &Path) -> io::Result<Self> {
         let directory = File::open(directory)?;
         let address = address(&directory);
         // If the old file can't be removed, `bind` reports an error.
@@ -41,14 +46,8 @@ impl Listener {
         Ok(listener)
     }
 
-    /// Returns the name of the service's ring. Every run replaces the ring, so crashes leave one file at most.
-    pub(super) fn ring_name(&self) -> io::Result<String> {
-        let metadata = self.directory.metadata()?;
-        Ok(format!("service-{:x}-{:x}", metadata.dev(), metadata.ino()))
-    }
-
     /// Returns the next connection, or `None` after the timeout.
-    pub(super) fn accept(&self, timeout: Duration) -> io::Result<Option<UnixStream>> {
+    pub(crate) fn accept(&self, timeout: Duration) -> io::Result<Option<UnixStream>> {
         is_readable(&self.socket, Some(timeout));
         match self.socket.accept() {
             Ok((stream, _)) => Ok(Some(stream)),
@@ -66,7 +65,7 @@ impl Drop for Listener {
 }
 
 /// Waits until a read won't block. Returns false after the timeout, or if a signal interrupts the wait.
-pub(super) fn is_readable(socket: &impl AsFd, timeout: Option<Duration>) -> bool {
+pub(crate) fn is_readable(socket: &impl AsFd, timeout: Option<Duration>) -> bool {
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
     poll(&mut [PollFd::new(socket, PollFlags::IN)], timeout.as_ref()).is_ok_and(|ready| ready > 0)
 }

@@ -1,0 +1,92 @@
+//! Creates the wrappers of the stages that run in this process.
+
+use disruptor_pipeline::Elsewhere;
+
+use crate::collector::Collector;
+use crate::declaration::Declaration;
+use crate::failure::Failure;
+use crate::stages::{Effect, Plain, Stateful};
+use crate::state::State;
+use crate::wiring::Wiring;
+
+/// What the field of a state stage accepts: the initial state, or [`Elsewhere`].
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` isn't the state of this stage, which is `{S}`",
+    note = "pass the initial `{S}`, or `Elsewhere` if another process runs the stage"
+)]
+pub trait InitialState<S>: Clone + Send + 'static {
+    /// False for `Elsewhere`.
+    const IS_HERE: bool = true;
+
+    /// Returns the state, unless the stage runs in another process.
+    fn get(&self) -> Option<&S>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: State> InitialState<S> for S {
+    fn get(&self) -> Option<&S> {
+        Some(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S> InitialState<S> for Elsewhere {
+    const IS_HERE: bool = false;
+
+    fn get(&self) -> Option<&S> {
+        None
+    }
+}
+
+fn runs_here<D: Declaration>(wiring: &Wiring<D>, stage: usize, has_handler: bool) -> Result<bool, Failure> {
+    let is_here = !wiring.elsewhere.contains(&stage);
+    if is_here && !has_handler {
+        let reason = "the stage is `Elsewhere`, but this run needs all handlers in one process";
+        return Err(Failure::storage(reason).in_stage(D::STAGES[stage].name));
+    }
+    Ok(is_here)
+}
+
+/// Creates the wrapper of a plain stage, unless the stage runs in another process.
+///
+/// # Errors
+/// Fails if no process can run the stage.
+pub fn plain<D: Declaration>(
+    wiring: &mut Wiring<D>,
+    stage: usize,
+    has_handler: bool,
+) -> Result<Option<Plain>, Failure> {
+    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.plain(stage)))
+}
+
+/// Creates a worker of a state stage, unless the stage runs in another process.
+///
+/// # Errors
+/// Fails if no process can run the stage, or if its state can't be loaded.
+pub fn state<D: Declaration, S: State>(
+    wiring: &mut Wiring<D>,
+    stage: usize,
+    worker: usize,
+    initial: Option<&S>,
+) -> Result<Option<Stateful<S>>, Failure> {
+    let is_here = runs_here(wiring, stage, initial.is_some())?;
+    initial.filter(|_| is_here).map(|initial| wiring.state(stage, worker, initial.clone())).transpose()
+}
+
+/// Creates the wrapper of an effect, unless the stage runs in another process.
+///
+/// # Errors
+/// Fails if no process can run the stage.
+pub fn effect<D: Declaration>(
+    wiring: &mut Wiring<D>,
+    stage: usize,
+    has_handler: bool,
+    takes_end_of_batch: bool,
+) -> Result<Option<Effect>, Failure> {
+    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.effect(stage, takes_end_of_batch)))
+}
+
+/// Creates the collector, unless another process has the log.
+pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
+    wiring.collector.is_some().then(|| wiring.collector())
+}
